@@ -1,6 +1,6 @@
 //! The executable. It passes its arguments to [`nodenomad_cmd`], which determines the exit code.
 
-use nodenomad_node::heap;
+use nodenomad_machine::heap;
 
 /// Memory is often allocated on one thread and freed on another, which mimalloc handles efficiently.
 #[global_allocator]

@@ -11,7 +11,7 @@
 //! that were being split off may have no replica of their own yet; they are read from the parent shard.
 //!
 //! **Damage.** Where the chosen replica has unknown keys, the other replicas fill the gap
-//! ([`nodenomad_node::store::salvage`]). The range is *stale* if that takes a replica with a shorter log. A
+//! ([`nodenomad_store::salvage`]). The range is *stale* if that takes a replica with a shorter log. A
 //! collection with a page in a gap is omitted as a whole. Indexes and views are not in a backup, so the restore
 //! derives them from the rows that survive.
 //!
@@ -28,14 +28,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::catalog_rows::CatalogRows;
-use super::chunk::ChunkWriter;
-use super::classes::StoredClasses;
-use super::error::BackupError;
-use super::functions::StoredFunctions;
-use super::log::write::to_stored_row;
-use super::manifest::{BackupPart, FORMAT_VERSION, Gap, Manifest, user_key_bounds};
-use super::repository::{BackupState, Repository};
 use nodenomad_client::StoredRow;
 use nodenomad_client::schema::Schemas;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
@@ -49,8 +41,17 @@ use nodenomad_net::error_chain;
 use nodenomad_node::salvage::{Flaw, OfflineNode, SalvageError, SalvagedReplica};
 use nodenomad_node::serve::catalog::recovered_value;
 use nodenomad_node::serve::function_rows::{catalog_key, source_ranges};
-use nodenomad_node::store::salvage::{Combination, Origin, collection_span, is_paged};
-use nodenomad_node::store::{ScanPage, StoreError};
+use nodenomad_store::salvage::{Combination, Origin, collection_span, is_paged};
+use nodenomad_store::{ScanPage, StoreError};
+
+use super::catalog_rows::CatalogRows;
+use super::chunk::ChunkWriter;
+use super::classes::StoredClasses;
+use super::error::BackupError;
+use super::functions::StoredFunctions;
+use super::log::write::to_stored_row;
+use super::manifest::{BackupPart, FORMAT_VERSION, Gap, Manifest, user_key_bounds};
+use super::repository::{BackupState, Repository};
 
 /// The approximate size of the keys and values in one chunk.
 const CHUNK_BYTES: usize = 32 << 20;

@@ -2,16 +2,16 @@
 //!
 //! Each node logs the requests that it received. This command merges the logs by time.
 
+use nodenomad_model::wording;
+use nodenomad_node::audit::READ_LINES_MAX;
+use nodenomad_view::audit::{self, MergedLog};
+use nodenomad_view::escape;
 use serde_json::Value;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
-use nodenomad_model::wording;
-use nodenomad_node::audit::READ_LINES_MAX;
-use nodenomad_tui::escape;
-use nodenomad_view::audit::{self, MergedLog};
 
 /// Show the audit log of denials, logins and changes
 ///

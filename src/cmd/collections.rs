@@ -5,6 +5,10 @@
 use std::ffi::OsString;
 
 use bytes::Bytes;
+use nodenomad_client::types::Observed;
+use nodenomad_client::{Client, Error, WriteState};
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -15,10 +19,6 @@ use crate::kv::write_state::{ResultKind, SeenArg, note_local_read, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, Ui};
-use nodenomad_client::types::Observed;
-use nodenomad_client::{Client, Error, WriteState};
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// Add, remove and list the members of a set
 ///

@@ -19,6 +19,10 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 
+use nodenomad_client::private_file::PartialFile;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::listener::{ConnectionLimits, Listener};
+use nodenomad_net::rng::Rng;
 use serde::Serialize;
 use tokio::process::Command;
 
@@ -30,11 +34,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::log;
 use crate::output::ui::Ui;
-use crate::private_file::PartialFile;
 use admission::Admission;
-use nodenomad_net::identity::Secrets;
-use nodenomad_net::listener::{ConnectionLimits, Listener};
-use nodenomad_net::rng::Rng;
 use upstream::Upstream;
 
 /// Open the web console in a browser

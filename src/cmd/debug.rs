@@ -10,6 +10,9 @@ mod slow;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use nodenomad_model::id::ReplicaId;
+use nodenomad_node::inspect::{FileReport, Inspection, log_mismatch};
+use nodenomad_wal::{GroupState, WalDamage, WalReport};
 use serde::Serialize;
 
 use crate::cluster::data_dir::{self, OfflineArgs};
@@ -18,9 +21,6 @@ use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::table;
-use nodenomad_model::id::ReplicaId;
-use nodenomad_node::inspect::{FileReport, Inspection, log_mismatch};
-use nodenomad_node::wal::{GroupState, WalDamage, WalReport};
 
 /// Find slow requests, profile a node, or verify its files
 ///
@@ -170,7 +170,7 @@ fn wal(inspection: &Inspection, dir: &Path) -> Result<WalReport, Failure> {
 }
 
 fn wal_view(report: &WalReport) -> WalView {
-    let group = |(id, state): &(nodenomad_node::wal::GroupId, Option<GroupState>)| GroupView {
+    let group = |(id, state): &(nodenomad_wal::GroupId, Option<GroupState>)| GroupView {
         replica: id.0,
         damaged: state.is_none(),
         vote_term: state.and_then(|state| state.vote).map(|vote| vote.term),
@@ -189,7 +189,7 @@ fn damage_view(damage: &WalDamage) -> DamageView {
     DamageView {
         file: match damage.segment {
             0 => "wal/".to_owned(),
-            number => format!("wal/{}", nodenomad_node::wal::segment_name(number)),
+            number => format!("wal/{}", nodenomad_wal::segment_name(number)),
         },
         offset_bytes: damage.offset,
         what: damage.what,

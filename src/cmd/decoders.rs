@@ -11,13 +11,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use bytes::{Bytes, BytesMut};
-use prost::Message;
-
-use crate::cluster::{context_file, node_file};
-use crate::kv;
-use crate::output::format;
 use nodenomad_backup::fuzzing as backup;
 use nodenomad_graph::cypher::fuzzing as cypher;
+use nodenomad_machine::member::Member;
 use nodenomad_model::config;
 use nodenomad_model::evaluate::{Rows, ShardState, check};
 use nodenomad_model::id::{NodeId, ShardId};
@@ -31,15 +27,19 @@ use nodenomad_model::wire::{self as stored, entry, operation};
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::identity::{self, Authority, Identity, JoinToken, NodeKey, Secrets, UserToken};
 use nodenomad_net::wire::{self, Reply, Request};
-use nodenomad_node::member::Member;
-use nodenomad_node::raft::types::{decode_entry, encode_entry, membership_from_wire};
-use nodenomad_node::store::record;
-use nodenomad_node::wal::frame::{
+use nodenomad_redis::fuzzing::{lua, rdb, resp};
+use nodenomad_replication::raft::types::{decode_entry, encode_entry, membership_from_wire};
+use nodenomad_sql::fuzzing as sql;
+use nodenomad_store::record;
+use nodenomad_wal::frame::{
     BatchBuilder, BatchGroups, FrameKind, ParsedBatch, SECTOR, SegmentHeader, parse_point, point_payload,
     read_batch,
 };
-use nodenomad_redis::fuzzing::{lua, rdb, resp};
-use nodenomad_sql::fuzzing as sql;
+use prost::Message;
+
+use crate::cluster::{context_file, node_file};
+use crate::kv;
+use crate::output::format;
 
 mod collection;
 mod stream;
@@ -461,7 +461,7 @@ fn user_input(bytes: &[u8]) {
         crate::input::time_arg::TimeArg::parse(&text),
         context_file::is_endpoint(&text),
     );
-    _ = nodenomad_tui::escape::value(bytes);
+    _ = nodenomad_view::escape::value(bytes);
 }
 
 fn user_input_samples() -> Vec<Vec<u8>> {

@@ -10,6 +10,17 @@ mod machine;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_model::txn::{TransactionName, TxnId};
+use nodenomad_net::identity::Validity;
+use nodenomad_net::transport::quic::now_ms;
+use nodenomad_net::wire::TransactionContention;
+use nodenomad_tui::theme::Severity;
+use nodenomad_view::cluster::problems::checks;
+use nodenomad_view::probe::{self, Probe};
+use nodenomad_view::{advice, capacity, escape, humanize, observation, view_model};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -18,20 +29,6 @@ use crate::cluster::session;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
-use nodenomad_client::Client;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::txn::{TransactionName, TxnId};
-use nodenomad_net::identity::Validity;
-use nodenomad_net::transport::quic::now_ms;
-use nodenomad_net::wire::TransactionContention;
-use nodenomad_tui::escape;
-use nodenomad_tui::humanize;
-use nodenomad_tui::theme::Severity;
-use nodenomad_tui::view_model;
-use nodenomad_view::cluster::problems::checks;
-use nodenomad_view::probe::{self, Probe};
-use nodenomad_view::{advice, capacity, observation};
 
 /// A member that takes longer than this to respond is reported as slow.
 const SLOW_RESPONSE: Duration = Duration::from_millis(200);

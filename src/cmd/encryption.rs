@@ -9,6 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Subcommand;
+use nodenomad_client::private_file;
+use nodenomad_machine::disk::encrypted::WrappingKey;
+use nodenomad_machine::disk::real::is_in_use;
+use nodenomad_machine::{member, storage};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::wire::NodeCheck;
+use nodenomad_node::meta::reports::NodeReports;
 use serde::Serialize;
 
 use crate::cluster::data_dir;
@@ -19,14 +27,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::table;
 use crate::output::ui::Ui;
-use crate::private_file;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::identity::Secrets;
-use nodenomad_net::wire::NodeCheck;
-use nodenomad_node::disk::encrypted::WrappingKey;
-use nodenomad_node::disk::real::is_in_use;
-use nodenomad_node::meta::reports::NodeReports;
-use nodenomad_node::{member, storage};
 
 const REQUEST_FILE: &str = "rotate.request";
 const RESULT_FILE: &str = "rotate.result";

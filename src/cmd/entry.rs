@@ -7,6 +7,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
+use nodenomad_machine::heap;
+use nodenomad_net::containment::OnPanic;
 use tokio::runtime::Runtime;
 
 use crate::cli::{self, Cli, Command};
@@ -15,8 +17,6 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::log;
 use crate::output::ui::{ColorChoice, Format, Ui};
 use crate::{tab_completion, usage};
-use nodenomad_net::containment::OnPanic;
-use nodenomad_node::heap;
 
 /// Scheduler yields that let connections close: one notifies the connection task, the next sends the close
 /// frame, and the rest are a margin.
@@ -164,7 +164,7 @@ mod tests {
 
         struct Panicking;
         impl ScriptHost for Panicking {
-            fn call(&mut self, _: Vec<bytes::Bytes>) -> Option<nodenomad_redis::reply::Reply> {
+            fn call(&mut self, _: Vec<bytes::Bytes>) -> Option<nodenomad_resp::reply::Reply> {
                 panic!("in a library");
             }
 

@@ -13,6 +13,10 @@ use hyper::client::conn::http1;
 use hyper::header::HOST;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use nodenomad_client::private_file;
+use nodenomad_net::exec::Exec;
+use nodenomad_node::server::HTTP_ADDRESS_FILE;
+use nodenomad_view::escape;
 use serde::Serialize;
 use tokio::net::TcpStream;
 
@@ -21,11 +25,7 @@ use crate::cluster::global::{Global, TIMEOUT_DEFAULT};
 use crate::input::path_arg::expand_tilde;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
-use crate::private_file;
 use crate::serve::options::LISTEN_DEFAULT;
-use nodenomad_net::exec::Exec;
-use nodenomad_node::server::HTTP_ADDRESS_FILE;
-use nodenomad_tui::escape;
 
 /// The maximum size of a probe's response.
 const RESPONSE_MAX_BYTES: usize = 1 << 20;

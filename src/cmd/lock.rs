@@ -20,6 +20,11 @@ use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use nodenomad_client::{
+    BranchOperation, Branches, Client, Expected, Lock as HeldLock, LockGrant, LockOptions,
+};
+use nodenomad_model::lock::{LockKeys, PREFIX, TTL_MAX};
+use nodenomad_view::escape;
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
@@ -33,11 +38,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, log};
-use nodenomad_client::{
-    BranchOperation, Branches, Client, Expected, Lock as HeldLock, LockGrant, LockOptions,
-};
-use nodenomad_model::lock::{LockKeys, PREFIX, TTL_MAX};
-use nodenomad_tui::escape;
 
 /// The default for `--ttl`: how long a lock remains after its holder dies.
 const TTL_DEFAULT: &str = "15s";

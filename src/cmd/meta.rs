@@ -1,6 +1,11 @@
 //! `nomad meta`: shows the raw cluster metadata.
 
 use clap::Subcommand;
+use nodenomad_client::Client;
+use nodenomad_model::key::{KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::Row;
+use nodenomad_view::escape::{self, AsText};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -9,11 +14,6 @@ use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Format;
-use nodenomad_client::Client;
-use nodenomad_model::key::{KeyRange, SYSTEM_PREFIX};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::Row;
-use nodenomad_tui::escape::{self, AsText};
 pub use nodenomad_view::metadata::name;
 use nodenomad_view::metadata::{self, decode_record};
 

@@ -77,4 +77,3 @@ pub mod entry;
 
 pub use cli::command;
 pub use entry::main;
-pub use nodenomad_client::private_file;

@@ -5,15 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
-use tokio::sync::oneshot;
-
-use crate::cluster::global::Global;
-use crate::cluster::session;
-use crate::input::key_args::KeyArgs;
-use crate::input::read_args::ReadArgs;
-use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
-use crate::output::ui::{Format, StdoutWriter, Ui, json};
 use nodenomad_backup::export::{Export, ExportOptions};
 use nodenomad_backup::history_hold::HistoryHoldGuard;
 use nodenomad_client::{Client, Consistency, RangeQuery, ReadOptions, Row};
@@ -23,7 +14,16 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
-use nodenomad_tui::escape::{self, JsonRow};
+use nodenomad_view::escape::{self, JsonRow};
+use tokio::sync::oneshot;
+
+use crate::cluster::global::Global;
+use crate::cluster::session;
+use crate::input::key_args::KeyArgs;
+use crate::input::read_args::ReadArgs;
+use crate::output::exit::Exit;
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::ui::{Format, StdoutWriter, Ui, json};
 
 /// A scan that runs this long holds its history. A hold costs two writes, and shards keep at least 30 s without one.
 const HOLD_AFTER: Duration = Duration::from_secs(5);

@@ -7,6 +7,14 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
+use nodenomad_backup::recovery::{RangeCondition, RecoveredRange, RecoveryPlan};
+use nodenomad_machine::storage;
+use nodenomad_model::history_cut::quoted;
+use nodenomad_model::key::Key;
+use nodenomad_model::wording::counted;
+use nodenomad_net::transport::quic::now_ms;
+use nodenomad_node::incarnation::is_log_outdated;
+use nodenomad_node::salvage::{OfflineNode, SalvageError};
 use serde::Serialize;
 
 use crate::backup::args::LocationArgs;
@@ -19,14 +27,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
-use nodenomad_backup::recovery::{RangeCondition, RecoveredRange, RecoveryPlan};
-use nodenomad_model::history_cut::quoted;
-use nodenomad_model::key::Key;
-use nodenomad_model::wording::counted;
-use nodenomad_net::transport::quic::now_ms;
-use nodenomad_node::incarnation::is_log_outdated;
-use nodenomad_node::salvage::{OfflineNode, SalvageError};
-use nodenomad_node::storage;
 
 /// Salvage the data of a cluster that permanently lost its quorum
 ///

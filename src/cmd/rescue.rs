@@ -6,6 +6,9 @@
 
 use std::path::{Path, PathBuf};
 
+use nodenomad_admin::certs;
+use nodenomad_machine::disk::encrypted::WrappingKey;
+use nodenomad_net::identity::certificate_expiry_ms;
 use serde::Serialize;
 
 use crate::cluster::context_file::{Context, reserve};
@@ -15,9 +18,6 @@ use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::{format, table};
-use nodenomad_admin::certs;
-use nodenomad_net::identity::certificate_expiry_ms;
-use nodenomad_node::disk::encrypted::WrappingKey;
 
 /// The name of the context, and the default name of its file.
 const NAME: &str = "rescue";

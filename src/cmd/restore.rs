@@ -7,25 +7,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use serde::Serialize;
-use tokio::time::Instant;
-
-use crate::backup::args::{BackupSelector, KeyFileArgs, LocationArgs};
-use crate::backup::failures::OrBackupFailure;
-use crate::backup::report::{describe_prefix, describe_range, note_excluded, warn_if_unreliable};
-use crate::cluster::global::Global;
-use crate::cluster::session;
-use crate::input::key_args::KeyArgs;
-use crate::input::restore_args::{PER_KEY_HINT, RestoreArgs, check_prefix};
-use crate::input::time_arg::TimeArg;
-use crate::job::follow::{JobArgs, release_if_interrupted};
-use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
-use crate::output::format;
-use crate::output::progress::{Progress, Unit};
-use crate::output::ui::Ui;
-use crate::schema::report::Steps;
 use nodenomad_backup::check;
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::location::Location;
@@ -48,8 +29,26 @@ use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
-use nodenomad_tui::escape;
-use nodenomad_view::settings;
+use nodenomad_view::{escape, settings};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use crate::backup::args::{BackupSelector, KeyFileArgs, LocationArgs};
+use crate::backup::failures::OrBackupFailure;
+use crate::backup::report::{describe_prefix, describe_range, note_excluded, warn_if_unreliable};
+use crate::cluster::global::Global;
+use crate::cluster::session;
+use crate::input::key_args::KeyArgs;
+use crate::input::restore_args::{PER_KEY_HINT, RestoreArgs, check_prefix};
+use crate::input::time_arg::TimeArg;
+use crate::job::follow::{JobArgs, release_if_interrupted};
+use crate::output::exit::Exit;
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::format;
+use crate::output::progress::{Progress, Unit};
+use crate::output::ui::Ui;
+use crate::schema::report::Steps;
 
 /// The default timeout of a write. It is long, because a cluster that is written to at full speed can stall
 /// on its disks, and an interrupted restore must read the backup again.

@@ -2,6 +2,16 @@
 
 use std::time::Duration;
 
+use nodenomad_client::Client;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wording::counted;
+use nodenomad_view::advice::advice;
+use nodenomad_view::cluster::Health;
+use nodenomad_view::cluster::problems::Problem;
+use nodenomad_view::humanize::short_duration;
+use nodenomad_view::workers::WorkerView;
+use nodenomad_view::{observation, probe};
+
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::watch_args::WatchArgs;
@@ -9,15 +19,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table, wrap};
-use nodenomad_client::Client;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wording::counted;
-use nodenomad_tui::humanize::short_duration;
-use nodenomad_view::advice::advice;
-use nodenomad_view::cluster::Health;
-use nodenomad_view::cluster::problems::Problem;
-use nodenomad_view::workers::WorkerView;
-use nodenomad_view::{observation, probe};
 
 /// The summary lists at most this many data classes.
 const CLASSES_SHOWN_MAX: usize = 8;

@@ -20,6 +20,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcetera::BaseStrategy;
+use nodenomad_client::{Client, private_file};
+use nodenomad_machine::disk::real::is_in_use;
+use nodenomad_model::access::ADMIN;
+use nodenomad_model::wording::counted;
+use nodenomad_view::cluster::problems::ProblemKind;
 
 use crate::cluster::context_file::{Context, Contexts};
 use crate::cluster::global::Global;
@@ -33,12 +38,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, program_name};
-use crate::{private_file, status};
-use nodenomad_client::Client;
-use nodenomad_model::access::ADMIN;
-use nodenomad_model::wording::counted;
-use nodenomad_node::disk::real::is_in_use;
-use nodenomad_view::cluster::problems::ProblemKind;
+use crate::status;
 
 /// The maximum number of nodes in a local cluster.
 pub const NODES_MAX: u64 = 9;

@@ -9,8 +9,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
+use nodenomad_admin::certs;
+use nodenomad_admin::users::{self, RoleChange};
+use nodenomad_client::{Client, private_file};
+use nodenomad_net::identity::certificate_expiry_ms;
+use nodenomad_view::access::{UserView, user};
 use serde::Serialize;
 
+use crate::access;
 use crate::cluster::context_file::{Context, reserve};
 use crate::cluster::global::Global;
 use crate::cluster::session;
@@ -19,12 +25,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
-use crate::{access, private_file};
-use nodenomad_admin::certs;
-use nodenomad_admin::users::{self, RoleChange};
-use nodenomad_client::Client;
-use nodenomad_net::identity::certificate_expiry_ms;
-use nodenomad_view::access::{UserView, user};
 
 /// Manage users, their roles and their credentials
 #[derive(Debug, Subcommand)]

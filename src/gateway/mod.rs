@@ -70,10 +70,10 @@ pub use shared_writes::SharedWrites;
 pub use subscription::{SubscribeError, Subscription};
 
 // Plain data and limits of the node, which grant no access to it.
+pub use nodenomad_machine::process::{cpu_times, usage};
 pub use nodenomad_node::authentication::{AuthError, PresentedSecret};
 pub use nodenomad_node::http_metrics::HttpMetrics;
 pub use nodenomad_node::meta::controller::scripts::SCRIPT_MAX_BYTES;
-pub use nodenomad_node::process::{cpu_times, usage};
 pub use nodenomad_node::pubsub::{CHANNEL_MAX_BYTES, CONTROL_MAX_BYTES, Delivery, MESSAGE_MAX_BYTES};
 pub use nodenomad_node::redis_metrics::{CommandKind, RedisMetrics};
 pub use nodenomad_node::serve::{ReadPurpose, RequiredPermission};

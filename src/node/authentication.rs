@@ -24,17 +24,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
-use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
-
+use nodenomad_machine::clock::Clock;
 use nodenomad_model::access::directory::{password_id, redact};
 use nodenomad_model::wire::{CredentialKind, CredentialRecord};
 use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::password::{PRESENTED_MAX_BYTES, PasswordHash};
 use nodenomad_net::identity::secret_matches;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
 
-use super::clock::Clock;
 use super::meta::view::ClusterMetadata;
 
 /// Maximum number of concurrent password checks.

@@ -35,17 +35,16 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::iter;
-use tokio::time::{Instant, sleep, timeout};
-
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::{META_VOTERS_MAX, Policy};
 use nodenomad_model::voters;
+use nodenomad_replication::replica::Replica;
+use nodenomad_replication::shards::Shards;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::meta::view::{ClusterMetadata, ClusterView};
 use super::readiness::Hold;
-use super::replica::Replica;
-use super::shards::Shards;
 
 /// After this time without any progress, user shards without a quorum are no longer waited for.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,17 +14,16 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::time::{Instant, sleep, sleep_until};
-
+use nodenomad_machine::clock::Clock;
 use nodenomad_model::feed::{ChangePage, VersionPage, VersionQuery};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::Consistency;
+use nodenomad_replication::raft::group::ConfirmError;
+use nodenomad_replication::replica::{ReadError, ReadRequest, Replica};
+use nodenomad_store::PendingChanges;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::clock::Clock;
-use super::raft::group::ConfirmError;
-use super::replica::{ReadError, ReadRequest, Replica};
-use super::store::PendingChanges;
 use super::txn::TxnCoordinator;
 
 /// If the resolved timestamp is older than this when a request times out, it is advanced to the present.

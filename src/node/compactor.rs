@@ -20,18 +20,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep_until, timeout_at};
-
+use nodenomad_machine::process::ProcessorSupply;
 use nodenomad_model::id::ShardId;
 use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
+use nodenomad_replication::replica::Replica;
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::{DueCompaction, MemoryBudget, RunOptions, Store, StoreError};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::disk_space::{DiskSpace, ReserveAccess};
 use super::flusher::{FlushMetrics, is_fatal};
-use super::process::ProcessorSupply;
-use super::replica::Replica;
-use super::shards::Shards;
-use super::store::{DueCompaction, MemoryBudget, RunOptions, Store, StoreError};
 
 /// One compaction runs at a time for this many processors.
 const PROCESSORS_PER_WORKER: usize = 4;

@@ -6,15 +6,14 @@
 
 use std::io;
 
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_replication::replica::{ReplicaError, directory};
+use nodenomad_replication::shards::{damage_reason, list_replicas};
+use nodenomad_store::{FILE_NAME, Store, StoreError, is_tree_file};
 use tokio::time::Instant;
 
-use nodenomad_model::id::{ReplicaId, ShardId};
-
-use super::disk::Disk;
-use super::replica::{ReplicaError, directory};
 use super::running::NodeDeps;
-use super::shards::{damage_reason, list_replicas};
-use super::store::{FILE_NAME, Store, StoreError, is_tree_file};
 
 /// Converts every replica that has a B-tree file, and reports the progress as the reason for not being ready.
 pub async fn convert_replicas(deps: &NodeDeps) -> Result<(), ReplicaError> {

@@ -18,7 +18,7 @@
 //! | none, and the log files are full except for the part reserved for elections | on another leader | on another leader | rejected | yes | uses the ballast |
 //!
 //! There are thus two limits. The reserve applies to client writes that arrive at this node, and the log's
-//! headroom ([`super::wal`]) applies to every append. A follower checks only the headroom. Entries are
+//! headroom ([`nodenomad_wal`]) applies to every append. A follower checks only the headroom. Entries are
 //! ordered, and a delete may follow a growing write, so a follower below its reserve accepts everything from
 //! its leader. Otherwise the first full follower would block deletes.
 //!
@@ -74,15 +74,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
-
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::config::Settings;
 use nodenomad_model::wire::{Write, operation};
 use nodenomad_net::exec::Exec;
-
-use super::disk::Disk;
-use super::store::{Store, StoreOptions};
-use super::wal::{SEGMENT_BYTES, Wal};
+use nodenomad_store::{Store, StoreOptions};
+use nodenomad_wal::{SEGMENT_BYTES, Wal};
+use tokio::sync::watch;
 
 /// How often free space is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -355,11 +353,12 @@ pub fn may_grow(write: &Write) -> bool {
 mod tests {
     use std::path::Path;
 
-    use super::*;
-    use crate::disk::sim::SimDisk;
-    use crate::store::MemoryBudget;
-    use crate::wal::WalOptions;
+    use nodenomad_machine::disk::sim::SimDisk;
     use nodenomad_model::wire::{Delete, Operation, Put};
+    use nodenomad_store::MemoryBudget;
+    use nodenomad_wal::WalOptions;
+
+    use super::*;
 
     const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 

@@ -14,11 +14,11 @@ use std::time::Duration;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::wire::{Direction, JobPhase, JobRecord};
+use nodenomad_replication::shards::Shards;
 use nodenomad_store::DigestPace;
 
 use super::meta::reports::NodeReports;
 use super::meta::view::ClusterView;
-use super::shards::Shards;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 

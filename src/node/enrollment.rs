@@ -8,18 +8,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
-use serde::{Deserialize, Serialize};
-
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::member::{Bootstrap, Member, Seed, read_file, write_file};
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ReplicaId};
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::identity::{Authority, Identity, IdentityError, NodeKey, Secrets, peer_from_certificate};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::JoinReply;
+use prost::Message;
+use serde::{Deserialize, Serialize};
 
-use super::disk::Disk;
-use super::member::{Bootstrap, Member, Seed, read_file, write_file};
 use super::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
 
 /// The PEM file with the node's certificate, the cluster's CA certificate and the node's key.

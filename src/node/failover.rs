@@ -29,11 +29,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::{VoteRequest, VoteResponse};
-use prost::Message;
-use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::happy_eyeballs::first_of;
@@ -42,13 +37,17 @@ use nodenomad_net::peers::Peers;
 use nodenomad_net::transport::Transport;
 use nodenomad_net::wire::{AwaitLeader, AwaitLeaderReply, NodeHeartbeatReply};
 use nodenomad_replication::damage::is_damage;
+use nodenomad_replication::raft::group::Group;
+use nodenomad_replication::raft::types::Types;
+use nodenomad_replication::shards::Shards;
+use openraft::raft::{VoteRequest, VoteResponse};
+use prost::Message;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::handshake::NodeHandshake;
 use super::member_call::call_member;
 use super::meta::view::ClusterView;
-use super::raft::group::Group;
-use super::raft::types::Types;
-use super::shards::Shards;
 use super::suspicion::{PROBE_INTERVAL, Suspicions};
 
 /// A hibernating group that has served a read this recently will probably get further ones.

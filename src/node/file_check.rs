@@ -19,21 +19,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::storage;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::NodeCheck;
+use nodenomad_replication::replica::directory;
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::FILE_NAME;
+use nodenomad_wal::Wal;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use nodenomad_net::exec::Exec;
-use nodenomad_net::wire::NodeCheck;
-
-use super::disk::Disk;
 use super::disk_space::DiskSpace;
 use super::enrollment::IDENTITY_FILE;
 use super::meta::reports::NodeReports;
-use super::replica::directory;
-use super::shards::Shards;
-use super::storage;
-use super::store::FILE_NAME;
-use super::wal::Wal;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const WAL_DIR: &str = "wal";
@@ -116,9 +115,10 @@ fn find_missing(
 mod tests {
     use std::cell::RefCell;
 
+    use nodenomad_machine::disk::sim::SimDisk;
+    use nodenomad_wal::segment_name;
+
     use super::*;
-    use crate::disk::sim::SimDisk;
-    use crate::wal::segment_name;
 
     #[test]
     fn only_a_needed_file_counts_as_missing() {

@@ -18,15 +18,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
+use nodenomad_replication::replica::Replica;
+use nodenomad_replication::shards::Shards;
+use nodenomad_wal::Wal;
+use tokio::time::{Instant, sleep};
 
 use super::disk_space::DiskSpace;
-use super::replica::Replica;
-use super::shards::Shards;
-use super::wal::Wal;
 
 /// How often the free space is checked, and how often old versions are garbage-collected.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -32,24 +32,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus_client::metrics::counter::Counter;
-use tokio::time::Instant;
-
+use nodenomad_machine::histogram::Histogram;
+use nodenomad_machine::process::UsageSample;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::log_retention::LogAllowance;
 use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
+use nodenomad_replication::replica::Replica;
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::{MemoryBudget, Store, StoreError};
+use prometheus_client::metrics::counter::Counter;
+use tokio::time::Instant;
 
 use super::disk_space::DiskSpace;
-use super::histogram::Histogram;
 use super::meta::view::ClusterView;
 use super::node_heartbeat::NodeHeartbeats;
-use super::process::UsageSample;
-use super::replica::Replica;
-use super::shards::Shards;
 use super::space_reclaimer::SpaceReclaimer;
-use super::store::{MemoryBudget, Store, StoreError};
 
 /// How often memory use is checked while writes arrive, and while the node is idle.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

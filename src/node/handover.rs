@@ -37,18 +37,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::iter;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
-
 use nodenomad_model::fitness::{Defect, FitnessTracker, LedShard, Observation, Transfer, Voter};
 use nodenomad_model::id::{NodeId, ReplicaId};
 use nodenomad_model::wire::Member;
 use nodenomad_net::transport::IDLE_TIMEOUT_MS;
 use nodenomad_net::wire::SlowDisk;
+use nodenomad_replication::replica::{LEADER_TRANSFER_TIMEOUT, Replica};
+use nodenomad_replication::shards::Shards;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
 use super::meta::view::ClusterView;
 use super::node_heartbeat::NodeHeartbeats;
-use super::replica::{LEADER_TRANSFER_TIMEOUT, Replica};
-use super::shards::Shards;
 
 /// How often a node checks whether it is fit to lead.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

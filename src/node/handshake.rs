@@ -20,18 +20,17 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use prost::Message;
-use tokio::sync::watch;
-
+use nodenomad_machine::member::StopReason;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::incarnation::Incarnation;
 use nodenomad_net::kind;
 use nodenomad_net::peers::PeerHandshake;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::wire::{self, NodeHeartbeat, NodeHeartbeatReply};
+use prost::Message;
+use tokio::sync::watch;
 
 use super::incarnation::IncarnationTracker;
-use super::member::StopReason;
 use super::suspicion::Suspicions;
 
 /// Builds this node's handshake messages and evaluates those of its peers. Clones share their state and are

@@ -33,22 +33,21 @@ use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use prometheus_client::metrics::counter::Counter;
-use tokio::net::TcpStream;
-use tokio::task::JoinHandle;
-
 use nodenomad_model::id::ShardId;
 use nodenomad_net::event_stream::EventSource;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::http::{self, HttpLimits};
 use nodenomad_net::listener::{ConnectionLimits, Listener};
+use nodenomad_replication::shards::Shards;
+use nodenomad_wal::Wal;
+use prometheus_client::metrics::counter::Counter;
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
 
 use super::metrics::Metrics;
 use super::readiness::Readiness;
 use super::serve::NodeRequestHandler;
-use super::shards::Shards;
 use super::stall;
-use super::wal::Wal;
 
 /// Maximum number of concurrent connections.
 pub const CONNECTIONS_MAX: usize = 256;

@@ -22,7 +22,7 @@
 //! A start that contacts no peer does not count as progress. It keeps the starting position of the first such
 //! start, because otherwise a rolled-back disk would pass the check after a few restarts. A node that knows
 //! that it has lost its whole log starts a new log generation: its replicas have been abandoned, and no other
-//! node relies on them ([`super::wal`]). A node that has lost part of its log counts as having reached the
+//! node relies on them ([`nodenomad_wal`]). A node that has lost part of its log counts as having reached the
 //! end of the newest segment that it knows of.
 //!
 //! A copy of an idle node's disk is not behind, and looks like a restart. [`super::copies`] keeps it from replacing the
@@ -65,17 +65,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
-
+use nodenomad_machine::disk::{Disk, is_out_of_space};
+use nodenomad_machine::member::{read_file, write_file};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::incarnation::Incarnation;
 use nodenomad_net::exec::Exec;
-
-use super::disk::{Disk, is_out_of_space};
-use super::member::{read_file, write_file};
-use super::wal::{self, Wal, segment_end, segment_of, segment_start};
+use nodenomad_wal as wal;
+use nodenomad_wal::{Wal, segment_end, segment_of, segment_start};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 
 /// The file that holds this node's incarnation. It is one sector, overwritten in place, so updates are atomic
 /// and need no space on a full disk.
@@ -390,10 +389,11 @@ fn write(disk: &dyn Disk, record: &IncarnationRecord) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::disk::sim::SimDisk;
-    use crate::wal::{GroupId, LogPoint, LogRecord, WalOptions};
+    use nodenomad_machine::disk::sim::SimDisk;
     use nodenomad_net::rng::Rng;
+    use nodenomad_wal::{GroupId, LogPoint, LogRecord, WalOptions};
+
+    use super::*;
 
     const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
     const OTHER: NodeId = NodeId(2);

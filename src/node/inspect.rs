@@ -8,14 +8,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_replication::replica::directory;
+use nodenomad_replication::shards::{damage_reason, list_replicas};
+use nodenomad_store as store;
+use nodenomad_store::{DurableState, FILE_NAME, StoreError};
+use nodenomad_wal as wal;
+use nodenomad_wal::{GroupState, WalError, WalOptions, WalReport};
 
-use super::disk::Disk;
-use super::replica::directory;
 use super::salvage::log_options;
-use super::shards::{damage_reason, list_replicas};
-use super::store::{self, DurableState, FILE_NAME, StoreError};
-use super::wal::{self, GroupState, WalError, WalOptions, WalReport};
 
 /// A data directory opened for inspection.
 pub struct Inspection {
@@ -36,7 +38,7 @@ pub struct FileReport {
 }
 
 impl Inspection {
-    /// Lists the replicas of a data directory, which [`super::storage::open_read_only`] has opened.
+    /// Lists the replicas of a data directory, which [`nodenomad_machine::storage::open_read_only`] has opened.
     pub fn open(disk: Arc<dyn Disk>) -> io::Result<Inspection> {
         let replicas = list_replicas(&*disk)?;
         Ok(Inspection { disk, replicas })

@@ -39,14 +39,6 @@
 // The future of a request nests deeply, and the compiler recurses to compute its layout.
 #![recursion_limit = "256"]
 
-pub use nodenomad_machine::{
-    clock, disk, heap, histogram, member, process, profiler, storage, versions, wall_clock,
-};
-pub use nodenomad_memory_table as memory_table;
-pub use nodenomad_replication::{raft, replica, shards};
-pub use nodenomad_store as store;
-pub use nodenomad_wal as wal;
-
 pub mod redis_metrics;
 pub mod outbox;
 pub mod readiness;

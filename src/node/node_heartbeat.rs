@@ -2,7 +2,7 @@
 //!
 //! An idle Raft group still sends heartbeats and runs election timers. With hundreds of groups, that costs a
 //! quarter of a core. A group that has been idle for `hibernate_after_ms` therefore sleeps: its replicas stop
-//! ticking ([`crate::raft::group`] describes the states of one replica). Failure detection, which the ticks
+//! ticking ([`nodenomad_replication::raft::group`] describes the states of one replica). Failure detection, which the ticks
 //! did per group, is instead done once per pair of nodes by the *node heartbeat*, a call made twice a second
 //! from each member to every other.
 //!
@@ -71,7 +71,7 @@
 //! - A follower sleeps only at its own leader's request, and only when it has caught up: guarded by
 //!   `cluster::idle::follower_hibernates_only_on_a_valid_request_from_its_leader`.
 //!
-//! Node heartbeats also synchronize clocks ([`super::clock`]).
+//! Node heartbeats also synchronize clocks ([`nodenomad_machine::clock`]).
 //!
 //! The protocol relies on the ordering of the control connection: a Raft heartbeat sent before a node
 //! heartbeat arrives before it. It makes no decision that belongs to Raft.
@@ -89,11 +89,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use parking_lot::Mutex;
-use prost::Message;
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, MissedTickBehavior};
-
+use nodenomad_machine::clock::{Clock, TimeReport};
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::time::CLOCK_BOUND_MS;
@@ -103,15 +99,18 @@ use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{NodeHeartbeat, NodeHeartbeatReply, QuiesceRequest, WakeRequest};
+use nodenomad_replication::replica::Replica;
+use nodenomad_replication::shards::Shards;
+use nodenomad_wal::Wal;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, MissedTickBehavior};
 
-use super::clock::{Clock, TimeReport};
 use super::disk_space::DiskSpace;
 use super::handshake::NodeHandshake;
 use super::isolation::Isolation;
-use super::replica::Replica;
-use super::shards::Shards;
 use super::stall;
-use super::wal::Wal;
 use address::AddressTester;
 use fitness::HandoverState;
 use lag::VoterLag;

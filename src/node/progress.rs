@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use nodenomad_model::id::NodeId;
 use nodenomad_model::map::Shard;
 use nodenomad_model::progress::Verdict;
+use nodenomad_replication::shards::Shards;
+use tokio::time::sleep;
 
 use super::meta::view::ClusterView;
 use super::node_heartbeat::NodeHeartbeats;
 use super::relay::Relays;
-use super::shards::Shards;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -2,7 +2,7 @@
 //!
 //! A network link can fail in one direction only. A leader that can send but not receive cannot confirm reads
 //! or commit writes, yet its heartbeats keep its followers from electing another leader. A leader that no
-//! quorum has acknowledged for [`QUORUM_TIMEOUT`] therefore becomes *silent* ([`crate::raft::silence`]). Its
+//! quorum has acknowledged for [`QUORUM_TIMEOUT`] therefore becomes *silent* ([`nodenomad_replication::raft::silence`]). Its
 //! followers time out and elect a new leader within about two seconds, as they do when a node is dead.
 //!
 //! | state | meaning | transition |
@@ -54,10 +54,9 @@
 
 use std::time::Duration;
 
+use nodenomad_replication::raft::group::{QUORUM_TIMEOUT, SILENCE_DURATION};
+use nodenomad_replication::shards::Shards;
 use tokio::time::Instant;
-
-use super::raft::group::{QUORUM_TIMEOUT, SILENCE_DURATION};
-use super::shards::Shards;
 
 /// How often leaders are checked. Checking hundreds of sleeping groups costs a few microseconds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,7 +93,7 @@ impl QuorumLoss {
 }
 
 /// Silences and resumes leaders without a quorum, as well as hung replicas
-/// ([`Group::check_progress`](super::raft::group::Group::check_progress)). Runs forever.
+/// ([`Group::check_progress`](nodenomad_replication::raft::group::Group::check_progress)). Runs forever.
 pub async fn watch(shards: Shards) {
     let mut quorum_loss = QuorumLoss::default();
     loop {

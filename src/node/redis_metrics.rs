@@ -5,10 +5,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use prometheus_client::metrics::counter::Counter;
-
-use crate::histogram::Histogram;
+use nodenomad_machine::histogram::Histogram;
 use nodenomad_net::wire::RedisStatus;
+use prometheus_client::metrics::counter::Counter;
 
 /// The category of a command, used as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
+use nodenomad_machine::histogram::Histogram;
+use nodenomad_net::kind::RULES;
+use nodenomad_net::wire::{Failure, FailureCode, reply, request};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::class_activity::ClassActivity;
 use crate::cluster_summary::ClusterSummary;
-use crate::histogram::Histogram;
 use crate::http_metrics::HttpMetrics;
 use crate::outbox::OutboxLink;
 use crate::redis_metrics::RedisMetrics;
 use crate::request_origins::RequestOrigins;
 use crate::scrub_queue::ScrubQueue;
 use crate::worker_states::WorkerStates;
-use nodenomad_net::kind::RULES;
-use nodenomad_net::wire::{Failure, FailureCode, reply, request};
 
 /// The label values for client operations.
 const OPERATIONS: [&str; 13] = [

@@ -7,8 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::{oneshot, watch};
-
+use nodenomad_machine::clock::Clock;
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::member::Member;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::memory::Budgets;
 use nodenomad_model::wire::AuthorityRecord;
@@ -17,29 +18,28 @@ use nodenomad_net::identity::{KnownKeys, Secrets};
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::{Address, Transport};
+use tokio::sync::{oneshot, watch};
 
 use super::catch_up;
-use super::clock::Clock;
-use super::disk::Disk;
 use super::formation::options::FormationDeps;
 use super::handover;
 use super::http::{HttpPort, ProbeServer, ProbedNode};
 use super::incarnation::IncarnationError;
-use super::member::Member;
-pub use super::member::StopReason;
+pub use nodenomad_machine::member::StopReason;
+use nodenomad_machine::process::{ProcessorSupply, UsageSample};
+use nodenomad_machine::wall_clock::WallClock;
+use nodenomad_replication::replica::ReplicaError;
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::{Deletions, ExpiringHashes, StoreOptions};
+use nodenomad_wal::{Wal, WalError, WalOptions};
+
 use super::meta::addresses::{self, AddressBook};
 use super::meta::bootstrap::BootstrapError;
 use super::meta::reports::NodeReports;
 use super::meta::view::ClusterView;
 use super::metrics::Metrics;
-use super::process::{ProcessorSupply, UsageSample};
 use super::readiness::Readiness;
-use super::replica::ReplicaError;
 use super::serve::NodeRequestHandler;
-use super::shards::Shards;
-use super::store::{Deletions, ExpiringHashes, StoreOptions};
-use super::wal::{Wal, WalError, WalOptions};
-use super::wall_clock::WallClock;
 
 /// The dependencies and configuration of a node, which are either real or simulated.
 pub struct NodeDeps {

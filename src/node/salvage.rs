@@ -7,7 +7,7 @@
 //!
 //! Replicas that are damaged or were set aside are read too. A damaged replica is rebuilt from its log if that
 //! was never purged. Otherwise it keeps the rows of its intact blocks, and reports the ranges in which keys are
-//! unknown ([`super::store::salvage`]). A damaged log is applied up to the first entry that it has lost.
+//! unknown ([`nodenomad_store::salvage`]). A damaged log is applied up to the first entry that it has lost.
 //!
 //! Choosing among several replicas of a shard is left to `backup::recovery`.
 
@@ -15,8 +15,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use prost::Message;
-
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::real::is_in_use;
+use nodenomad_machine::member::Member;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::PendingVersion;
@@ -25,20 +26,17 @@ use nodenomad_model::txn::{TxnId, TxnOutcome};
 use nodenomad_model::wire::{self, entry::Kind};
 use nodenomad_net::wire::Integrity;
 use nodenomad_replication::damage::stored_integrity;
+use nodenomad_replication::raft::state_machine::to_committed;
+use nodenomad_replication::raft::types::decode_entry;
+use nodenomad_replication::replica::{directory, is_sole_voter};
 use nodenomad_replication::scrub::describe;
-
-use super::disk::Disk;
-use super::disk::real::is_in_use;
-use super::member::Member;
-use super::raft::state_machine::to_committed;
-use super::raft::types::decode_entry;
-use super::replica::{directory, is_sole_voter};
-use super::shards::{damage_reason, list_replicas};
-use super::store::salvage::{Combination, ManifestCheck, SalvagedStore, flushed_entry};
-use super::store::{
+use nodenomad_replication::shards::{damage_reason, list_replicas};
+use nodenomad_store::salvage::{Combination, ManifestCheck, SalvagedStore, flushed_entry};
+use nodenomad_store::{
     CommittedPayload, FILE_NAME, RUN_SUFFIX, RunOptions, ScanPage, StoreError, is_incomplete_child,
 };
-use super::wal::{GroupId, GroupState, LogPoint, LogRecord, WalError, WalOptions, WalReader};
+use nodenomad_wal::{GroupId, GroupState, LogPoint, LogRecord, WalError, WalOptions, WalReader};
+use prost::Message;
 
 /// Bytes of log entries that are read at once.
 const BATCH_BYTES: usize = 4 << 20;
@@ -151,7 +149,7 @@ pub fn log_options(disk: &Arc<dyn Disk>, mut options: WalOptions) -> io::Result<
 }
 
 impl OfflineNode {
-    /// Reads the log of the data directory `dir`, which [`super::storage::open_read_only`] has opened as
+    /// Reads the log of the data directory `dir`, which [`nodenomad_machine::storage::open_read_only`] has opened as
     /// `disk`. Returns `None` if `dir` is not a data directory.
     pub fn open(dir: &Path, disk: Arc<dyn Disk>) -> Result<Option<OfflineNode>, SalvageError> {
         let Some(member) = Member::load(&disk)? else { return Ok(None) };

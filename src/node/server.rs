@@ -19,8 +19,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
+pub use super::enrollment::IDENTITY_FILE;
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::heap;
+use nodenomad_machine::process::{self, memory_bytes};
 use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_model::memory::Budgets;
 use nodenomad_model::version::SUPPORTED;
@@ -31,34 +33,31 @@ use nodenomad_net::identity::{Identity, IdentityError, Secrets, fingerprint, key
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::{Address, Transport};
 use nodenomad_net::wire::{AdminRequest, TokenNew, admin_request};
+use tokio::sync::oneshot;
 
-use super::disk::Disk;
-pub use super::enrollment::IDENTITY_FILE;
 use super::enrollment::{InitError, Initialised};
 use super::formation::candidate::FormationError;
 use super::formation::neighbors::Neighbors;
 use super::formation::options::FormationOptions;
 use super::formation::registry;
-use super::heap;
 use super::history::recorder::Recorder;
 use super::http::STARTING;
 use super::incarnation::is_log_outdated;
 use super::meta::controller::admin::AdminError;
 use super::meta::join::{self, JoinError};
-use super::process::{self, memory_bytes};
 use super::readiness::Readiness;
 use super::running::{Node, NodeDeps, NodeError};
 pub use super::running::{NodeHandle, StopReason};
-use super::storage::{self, Encryption, Storage, StorageError, StorageOptions};
-use super::store::{FeedBudget, MemoryBudget, RunOptions, StoreOptions};
-use super::wal::WalOptions;
-use super::wall_clock::SystemWallClock;
 pub use addresses::HTTP_ADDRESS_FILE;
 use addresses::{bind, bind_http, choose_listen_address};
 use certificate::CertificateRenewer;
 pub use data_dir::NodeFile;
 use data_dir::initialise;
 use lan::{Announcement, Lan, LanError, OtherClusters};
+use nodenomad_machine::storage::{self, Encryption, Storage, StorageError, StorageOptions};
+use nodenomad_machine::wall_clock::SystemWallClock;
+use nodenomad_store::{FeedBudget, MemoryBudget, RunOptions, StoreOptions};
+use nodenomad_wal::WalOptions;
 use previous_address::check_previous_address;
 
 /// How long startup waits for the cluster before reporting the node as ready anyway.

@@ -21,15 +21,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
-
-use super::replica::Replica;
-use super::shards::Shards;
-use super::wal::Wal;
+use nodenomad_replication::replica::Replica;
+use nodenomad_replication::shards::Shards;
+use nodenomad_wal::Wal;
+use tokio::time::Instant;
 
 /// The time between the end of one round and the start of the next.
 const ROUND_INTERVAL: Duration = Duration::from_secs(20);

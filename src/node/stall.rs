@@ -4,7 +4,7 @@
 //! stays alive, and its heartbeats would keep it the leader of shards that it cannot serve. The node is
 //! therefore considered *stalled* when the write-ahead log has had pending work for [`STALL_AFTER`] without
 //! completing any. All its replicas, including that of the meta shard, become silent
-//! ([`crate::raft::silence`]): they send no heartbeats, request no votes, and reject writes, linearizable
+//! ([`nodenomad_replication::raft::silence`]): they send no heartbeats, request no votes, and reject writes, linearizable
 //! reads and Raft messages. The node also stops answering node heartbeats, so that sleeping followers wake.
 //! About two seconds later the other nodes elect new leaders, as they do when a node is dead. As soon as the
 //! log makes progress again, the replicas resume as followers of the current leaders.
@@ -39,9 +39,9 @@
 
 use std::time::Duration;
 
-use super::raft::silence::SilenceCause;
-use super::shards::Shards;
-use super::wal::Wal;
+use nodenomad_replication::raft::silence::SilenceCause;
+use nodenomad_replication::shards::Shards;
+use nodenomad_wal::Wal;
 
 /// The node is stalled once the log has had pending work for this long without completing any.
 pub const STALL_AFTER: Duration = Duration::from_secs(5);

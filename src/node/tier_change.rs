@@ -11,12 +11,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
-
-use super::meta::view::ClusterView;
-use super::replica::{DiscardProgress, PageRequest, ReadError, ReadRequest, Replica};
-use super::shards::Shards;
-use super::store::Projection;
 use nodenomad_memory_table::Policy;
 use nodenomad_model::class::{Classes, Storage};
 use nodenomad_model::cluster_time::PendingStep;
@@ -29,6 +23,12 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Delete, FenceMark, Operation, SetTier, Write, entry, operation, outcome};
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::Consistency;
+use nodenomad_replication::replica::{DiscardProgress, PageRequest, ReadError, ReadRequest, Replica};
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::Projection;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::meta::view::ClusterView;
 
 /// The interval of the background task, while any class or shard uses the memory tier.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -17,11 +17,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use prost::Message;
-
+use nodenomad_machine::disk::{Disk, DiskFile};
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{LaneFrame, LaneHeader, LaneId, LaneOperation};
-use nodenomad_node::disk::{Disk, DiskFile};
+use prost::Message;
 
 pub const DIRECTORY: &str = "outbox";
 const FRAME_HEADER_BYTES: usize = 12;
@@ -253,11 +252,12 @@ fn read_lane(disk: &dyn Disk, name: LaneName, salt: u32) -> io::Result<StoredLan
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
+    use nodenomad_machine::disk::sim::{PowerLoss, SimDisk};
     use nodenomad_net::identity::Secrets;
     use nodenomad_net::rng::Rng;
-    use nodenomad_node::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
-    use nodenomad_node::disk::sim::{PowerLoss, SimDisk};
+
+    use super::*;
 
     const NAME: LaneName = LaneName { node: 1, number: 7 };
 

@@ -8,13 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::lanes::Pending;
-use crate::rows::{Need, Row, Rows};
-use crate::rules::{self, Execution};
-use crate::state::Outbox;
-use crate::transaction::failure;
-use crate::write;
 use nodenomad_model::class::Class;
 use nodenomad_model::collection::dict::Hash;
 use nodenomad_model::collection::{Collection, CollectionError, Kind, PageNumber, Pages};
@@ -24,8 +17,15 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{self, Failure, FailureCode, OverlayRows};
-use nodenomad_node::replica::Replica;
-use nodenomad_node::store::{ScanOptions, StoreError};
+use nodenomad_replication::replica::Replica;
+use nodenomad_store::{ScanOptions, StoreError};
+
+use crate::lanes::Pending;
+use crate::rows::{Need, Row, Rows};
+use crate::rules::{self, Execution};
+use crate::state::Outbox;
+use crate::transaction::failure;
+use crate::write;
 
 /// Maximum size of a collection that an overlay read returns, in bytes.
 pub const OVERLAY_MAX_BYTES: usize = 8 << 20;

@@ -7,15 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, OnceCell, mpsc};
-use tokio::time::Instant;
-
-use crate::lane_file::{self, LaneName, StoredOutbox};
-use crate::lanes::{Lane, Lanes, Pending};
-use crate::state::{Job, Outbox};
-use crate::transaction::{failure, failure_of};
-use crate::writer::{JOBS_MAX, Writer};
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::class::Writes;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
@@ -28,11 +20,19 @@ use nodenomad_net::wire::{
     AcceptResult, AvailableWrite, ClassChange, Failure, FailureCode, LaneHeader, LaneLength, OutboxReply,
     OutboxStatus,
 };
-use nodenomad_node::disk::Disk;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::outbox::OutboxService;
 use nodenomad_node::server::NodeHandle;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OnceCell, mpsc};
+use tokio::time::Instant;
+
+use crate::lane_file::{self, LaneName, StoredOutbox};
+use crate::lanes::{Lane, Lanes, Pending};
+use crate::state::{Job, Outbox};
+use crate::transaction::{failure, failure_of};
+use crate::writer::{JOBS_MAX, Writer};
 
 /// Reads a node's outbox from its files. The outbox then runs until the node stops.
 pub struct Recovery {

@@ -3,11 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
-use tokio::time::Instant;
-
-use crate::lanes::{Lane, Lanes, Pending, Usage};
 use nodenomad_client::Client;
 use nodenomad_gateway::local_client;
 use nodenomad_model::key::{Key, KeyRange};
@@ -16,8 +11,13 @@ use nodenomad_model::wire::Owner;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::LaneCopy;
 use nodenomad_node::outbox::OutboxLink;
-use nodenomad_node::replica::Replica;
 use nodenomad_node::server::NodeHandle;
+use nodenomad_replication::replica::Replica;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
+use tokio::time::Instant;
+
+use crate::lanes::{Lane, Lanes, Pending, Usage};
 
 /// The most memory for a node's own operations, in bytes. Copies for other nodes can use the same amount again.
 pub const OUTBOX_MAX_BYTES: u64 = 256 << 20;

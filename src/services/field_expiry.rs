@@ -1,4 +1,4 @@
-//! Removes the expired fields of hashes, following the schedule in [`nodenomad_node::store::ExpiringHashes`].
+//! Removes the expired fields of hashes, following the schedule in [`nodenomad_store::ExpiringHashes`].
 //!
 //! Readers hide an expired field whether it is stored or not. Its removal frees the space, and is the write from which
 //! watchers, `WATCH` and client-side caches learn of the expiry. The shard's leader makes that write in an ordinary

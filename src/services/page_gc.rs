@@ -3,9 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
-use crate::context::{Context, request_failed};
 use nodenomad_gateway::page_gc::{self, DeadGeneration, PAGE_AGE_MIN_MS, generation};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
@@ -13,9 +10,12 @@ use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
 use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::replica::Replica;
-use nodenomad_node::store::{Deletion, Projection, ScanOptions};
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_replication::replica::Replica;
+use nodenomad_store::{Deletion, Projection, ScanOptions};
+use tokio::time::sleep;
+
+use crate::context::{Context, request_failed};
 
 /// Together with [`PAGE_AGE_MIN_MS`], this interval removes garbage within an hour.
 const SCAN_INTERVAL: Duration = Duration::from_secs(20 * 60);

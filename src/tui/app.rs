@@ -13,24 +13,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, MouseButton, MouseEvent, MouseEventKind};
-use ratatui::layout::{Position, Rect};
-use tokio::time::Instant;
-
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::Span;
 use nodenomad_net::wire::{MapReply, MonitorRequest};
+use nodenomad_view::history::MetricsHistory;
+use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};
+use ratatui::layout::{Position, Rect};
+use tokio::time::Instant;
 
 use super::command_line::CommandLine;
 use super::component::Reaction;
 use super::dialog::Dialog;
 use super::heat_map::HeatMap;
-use super::history::MetricsHistory;
 use super::host::{Completions, Output};
 use super::key_tree::{self, KeyTree};
 use super::keys::{self, KeyAction};
 use super::list::{Cursor, Sorting};
 use super::tabs::{ClickableAreas, Screen};
-use super::view_model::{NodeRow, ShardRow, ViewModel};
 
 pub use super::effect::Effect;
 pub use grid_cursor::GridCursor;

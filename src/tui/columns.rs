@@ -3,8 +3,7 @@
 use std::cmp::Ordering;
 
 use nodenomad_view::activity::Activity;
-
-use super::view_model::{NodeRow, ShardRow};
+use nodenomad_view::view_model::{NodeRow, ShardRow};
 
 /// A column.
 #[derive(Clone, Copy, Debug)]

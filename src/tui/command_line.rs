@@ -1,6 +1,7 @@
 //! The `:` prompt: its input, completion menu, running command and output.
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use nodenomad_view::{escape, humanize};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -13,7 +14,6 @@ use super::line_editor::{INPUT_MAX_BYTES, LineEditor};
 use super::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
 use super::transcript::Transcript;
 use super::widgets::{LineWriter, key_line};
-use super::{escape, humanize};
 
 const INTRODUCTION: &str = "Type a nomad command or a SQL query, for example:\n  \
                             kv ls /      SELECT * FROM '/' LIMIT 5      status      help";

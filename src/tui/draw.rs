@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use nodenomad_model::wording::counted;
+use nodenomad_view::view_model::ViewModel;
+use nodenomad_view::{escape, humanize};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Flex, Layout, Rect};
 use ratatui::style::Style;
@@ -15,12 +18,10 @@ use super::app::{App, Freshness};
 use super::component::Hint;
 use super::dialog::Dialog;
 use super::keys::{self, Binding, Change, KeyAction};
+use super::screen;
 use super::tabs::{ClickableAreas, Screen};
 use super::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle, TerminalCapabilities};
-use super::view_model::ViewModel;
 use super::widgets::{LineWriter, dock, key_line, pane};
-use super::{escape, humanize, screen};
-use nodenomad_model::wording::counted;
 
 /// A terminal smaller than `COMPACT_MIN_SIZE` shows one word. One smaller than `FULL_MIN_SIZE` shows a few
 /// lines without tabs.

@@ -2,13 +2,13 @@
 //!
 //! A period without data is drawn as a gap, not as zero.
 
+use nodenomad_view::humanize;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 use ratatui::symbols::Marker;
 use ratatui::widgets::{Axis, Chart, Dataset, GraphType, Widget};
 
-use super::humanize;
 use super::theme::MUTED;
 
 /// The scale of the y axis.

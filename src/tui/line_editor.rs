@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use nodenomad_view::escape;
 use ratatui::text::Span;
 
-use super::escape;
 use super::theme::SELECTED;
 
 pub const INPUT_MAX_BYTES: usize = 64 << 10;

@@ -42,8 +42,6 @@
 
 #![forbid(unsafe_code)]
 
-pub use nodenomad_view::{cluster as view, escape, history, humanize, migration, view_model};
-
 pub mod host;
 pub mod component;
 pub mod effect;

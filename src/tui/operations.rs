@@ -3,11 +3,11 @@
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::NodeCondition;
 use nodenomad_model::wording::counted;
+use nodenomad_view::escape;
+use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};
 
 use super::dialog::{Operation, Targets};
 use super::effect::Effect;
-use super::escape;
-use super::view_model::{NodeRow, ShardRow, ViewModel};
 
 /// An operation without a plan.
 pub fn simple(question: String, effect: Effect) -> Operation {

@@ -11,6 +11,7 @@ mod links;
 pub mod nodes;
 mod placement;
 
+use nodenomad_view::view_model::{NodeRow, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Style;
@@ -19,7 +20,6 @@ use ratatui::text::Span;
 use super::app::App;
 use super::tabs::Screen;
 use super::theme::{MUTED, Severity, SeverityStyle};
-use super::view_model::{NodeRow, ViewModel};
 use super::widgets::bar;
 
 /// CPU use from which a node is highlighted, in percent.

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
+use nodenomad_view::escape;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 use ratatui::text::Span;
 
-use super::escape;
 use super::widgets::{LineWriter, char_width, docked_pane};
 
 const LINES_MAX: usize = 5_000;

@@ -22,14 +22,13 @@ use nodenomad_net::wire::{
     Request, TokenNew, admin_request, reply, request,
 };
 use nodenomad_node::meta::controller::tokens::{TOKEN_MAX_MS, TOKENS_MAX};
-use nodenomad_node::replica::{LEADER_WAITERS_MAX, PROPOSAL_QUEUE_MAX, READERS_MAX, WriteError};
 use nodenomad_node::serve::request_limiter::REQUESTS_MAX;
 use nodenomad_node::serve::{PAGE_MAX_BYTES, PAGE_MAX_ROWS, TIMEOUT_MAX};
-use prost::Message;
-use tokio::time::{Instant, timeout};
-
+use nodenomad_replication::replica::{LEADER_WAITERS_MAX, PROPOSAL_QUEUE_MAX, READERS_MAX, WriteError};
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::{World, for_seeds};
+use prost::Message;
+use tokio::time::{Instant, timeout};
 
 /// Upper bound for any response, in simulated time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -24,6 +24,7 @@ use nodenomad_backup::restore::{KeyMapping, RestoreJob};
 use nodenomad_backup::rows::PartRows;
 use nodenomad_backup::{check, presplit, retention};
 use nodenomad_client::{BatchOperation, Client, RangeQuery};
+use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::backup::{HOLD_MAX_MS, HOLDS_MAX};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
@@ -31,12 +32,10 @@ use nodenomad_net::fault::{Armed, Bug, Knob, arm, disarm};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{BackupRequest, HistoryHold, admin_request, backup_request};
-use nodenomad_node::disk::sim::SimDisk;
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_first, for_seeds};
+use tokio::time::{Instant, sleep};
 
 /// Number of keys that each writer owns exclusively.
 const KEYS: u64 = 20;

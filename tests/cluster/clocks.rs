@@ -14,14 +14,13 @@ use nodenomad_model::reason::Reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
 use nodenomad_net::wire::Consistency;
-use nodenomad_node::replica::ReadRequest;
-use nodenomad_view::cluster::problems::ProblemKind;
-use nodenomad_view::observation;
-use tokio::time::{Instant, sleep};
-
+use nodenomad_replication::replica::ReadRequest;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use nodenomad_simulation::{World, for_first, for_seeds};
+use nodenomad_view::cluster::problems::ProblemKind;
+use nodenomad_view::observation;
+use tokio::time::{Instant, sleep};
 
 use crate::backup::{overlay, repository};
 

@@ -10,18 +10,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_client::Error;
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Armed, Bug, Point, arm, disarm};
 use nodenomad_net::rng::Rng;
-use nodenomad_node::disk::Disk;
-use nodenomad_node::raft::group::GroupStatus;
-use nodenomad_node::raft::state_machine::{SnapshotMeta, SnapshotSource};
-use nodenomad_node::raft::types;
-use nodenomad_node::wal::GroupId;
-use tokio::time::{Instant, sleep, timeout};
-
+use nodenomad_replication::raft::group::GroupStatus;
+use nodenomad_replication::raft::state_machine::{SnapshotMeta, SnapshotSource};
+use nodenomad_replication::raft::types;
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use nodenomad_wal::GroupId;
+use tokio::time::{Instant, sleep, timeout};
 
 const HANG: Duration = Duration::from_secs(60);
 /// The documented guarantee: within this time, other nodes lead and serve the shards.

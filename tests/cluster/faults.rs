@@ -12,11 +12,10 @@ use nodenomad_model::id::ShardId;
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_node::running::NodeError;
-use nodenomad_node::store::FILE_NAME;
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::trace::first_difference;
 use nodenomad_simulation::{Ledger, SEEDED, UNSEEDED, World, for_first, for_seeds, run};
+use nodenomad_store::FILE_NAME;
+use tokio::time::{Instant, sleep};
 
 /// All nodes lose power at once, during writes. No acknowledged write may be lost.
 #[test]

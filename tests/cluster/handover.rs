@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use nodenomad_model::id::ShardId;
 use nodenomad_node::node_heartbeat::SILENT_AFTER;
-use nodenomad_node::replica::LEADER_TRANSFER_TIMEOUT;
-use tokio::time::Instant;
-
+use nodenomad_replication::replica::LEADER_TRANSFER_TIMEOUT;
 use nodenomad_simulation::for_seeds;
+use tokio::time::Instant;
 
 /// One of the other nodes is paused. The stopping node waits the full timeout for each shard that it
 /// transfers to that node, but waits for all those shards in parallel.

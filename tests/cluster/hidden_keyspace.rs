@@ -11,6 +11,7 @@ use nodenomad_backup::location::Location;
 use nodenomad_backup::repository::Repository;
 use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_client::{Client, Error, Options, RangeQuery, ReadOptions};
+use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -22,14 +23,12 @@ use nodenomad_net::identity::Secrets;
 use nodenomad_net::transport::{Address, Peer};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{self, Failure, ShardMerge, ShardSplit, reply, request};
-use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential, NodeRequestHandler, ReadPurpose};
-use tokio::time::sleep;
-
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::{LIMIT, Resharder};
 use nodenomad_simulation::wire_client::WireClient;
 use nodenomad_simulation::{World, for_first, for_seeds};
+use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(600);
 const ROWS: u8 = 8;

@@ -16,11 +16,10 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Identity;
 use nodenomad_net::wire::{NodeHeartbeat, QuiesceRequest};
-use nodenomad_node::replica::Replica;
-use tokio::time::{Instant, sleep};
-
+use nodenomad_replication::replica::Replica;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use tokio::time::{Instant, sleep};
 
 const USER_SHARDS: [ShardId; 3] = [ShardId(1), ShardId(2), ShardId(3)];
 /// One key in each user shard.

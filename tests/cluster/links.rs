@@ -5,20 +5,19 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use nodenomad_admin::why::{self, Subject};
 use nodenomad_client::Client;
+use nodenomad_machine::member::{Member, Seed};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_net::wire::JoinRequest;
-use nodenomad_node::member::{Member, Seed};
 use nodenomad_node::readiness::Readiness;
 use nodenomad_node::running::{Node, NodeDeps};
+use nodenomad_simulation::machine::Machine;
+use nodenomad_simulation::{World, for_seeds};
 use nodenomad_view::cluster::Health;
 use nodenomad_view::cluster::problems::ProblemKind;
 use nodenomad_view::links::{self, LinkState};
 use nodenomad_view::observation;
 use prost::Message;
 use tokio::time::{Instant, sleep};
-
-use nodenomad_simulation::machine::Machine;
-use nodenomad_simulation::{World, for_seeds};
 
 const LIMIT: Duration = Duration::from_secs(90);
 pub(crate) const TYPO: &str = "typo:7300";

@@ -9,11 +9,10 @@ use nodenomad_model::link_merge::ReplicaStep;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{LinkRequest, MigrationBegin, ShardMerge};
-use nodenomad_node::store::Store;
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::resharder::{LIMIT, Resharder};
 use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_store::Store;
+use tokio::time::{Instant, sleep};
 
 /// The first two user shards of a new cluster.
 const LEFT: ShardId = ShardId(1);

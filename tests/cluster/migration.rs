@@ -12,10 +12,9 @@ use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
     LeadSet, MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, MigrationStatus,
 };
-use nodenomad_node::replica::directory;
-use tokio::time::{Instant, sleep};
-
+use nodenomad_replication::replica::directory;
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use tokio::time::{Instant, sleep};
 
 /// The undo window for migrations in these tests.
 const UNDO_WINDOW: Duration = Duration::from_secs(3);

@@ -12,6 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, TryStreamExt};
 use nodenomad_client::{Consistency, Error, RangeQuery, ReadOptions};
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::sim::DiskOp;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::system::{Listing, SystemKey};
@@ -22,20 +24,17 @@ use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, Peer, Transport};
 use nodenomad_net::wire::{self, Append, AppendReply, PeerFailureCode, append_reply};
-use nodenomad_node::disk::Disk;
-use nodenomad_node::disk::sim::DiskOp;
 use nodenomad_node::meta::metadata::MetadataBatch;
-use nodenomad_node::raft::types::{log_id, vote_from_wire};
-use nodenomad_node::replica::{ReadRequest, WriteError, directory};
 use nodenomad_node::running::{NodeError, StopReason};
-use nodenomad_node::store::{FILE_NAME, MemoryBudget, Store, StoreOptions};
-use nodenomad_node::wal::GroupId;
+use nodenomad_replication::raft::types::{log_id, vote_from_wire};
+use nodenomad_replication::replica::{ReadRequest, WriteError, directory};
+use nodenomad_simulation::machine::{EXEC, MEMORY_RELEASES};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use nodenomad_store::{FILE_NAME, MemoryBudget, Store, StoreOptions};
+use nodenomad_wal::GroupId;
 use openraft::raft::TransferLeaderRequest;
 use prost::Message;
 use tokio::time::{sleep, timeout};
-
-use nodenomad_simulation::machine::{EXEC, MEMORY_RELEASES};
-use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const SHARD: ShardId = ShardId(1);
 /// A key in [`SHARD`].

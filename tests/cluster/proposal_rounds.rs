@@ -9,8 +9,8 @@ use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::Consistency;
-use nodenomad_node::raft::silence::SilenceCause;
-use nodenomad_node::replica::{ReadRequest, Replica};
+use nodenomad_replication::raft::silence::SilenceCause;
+use nodenomad_replication::replica::{ReadRequest, Replica};
 use nodenomad_simulation::{World, for_seeds, wire_client};
 use tokio::time::{Instant, sleep};
 

@@ -8,12 +8,11 @@ use std::time::Duration;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::Vote;
 use nodenomad_node::http::readiness;
-use nodenomad_node::raft::types::{log_id, vote_from_wire};
-use nodenomad_node::wal::GroupId;
+use nodenomad_replication::raft::types::{log_id, vote_from_wire};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use nodenomad_wal::GroupId;
 use openraft::raft::VoteRequest;
 use tokio::time::{Instant, sleep};
-
-use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const ALL: [ShardId; 4] = [ShardId(0), ShardId(1), ShardId(2), ShardId(3)];
 /// How often the replicas are checked.

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nodenomad_client::{Client, Options};
+use nodenomad_machine::member::Member;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::locality::Locality;
 use nodenomad_model::placement::{Liveness, is_uneven};
 use nodenomad_net::transport::{Address, Peer};
-use nodenomad_node::member::Member;
 use nodenomad_node::running::{Node, NodeDeps};
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::{Ledger, World, for_seeds};
+use tokio::time::{Instant, sleep};
 
 const ROUND_TRIP: Duration = Duration::from_millis(80);
 const LIMIT: Duration = Duration::from_secs(120);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use nodenomad_machine::member::Member;
 use nodenomad_model::id::ShardId;
 use nodenomad_net::wire::{Consistency, FailureCode, Get, ReadOptions, reply, request};
-use nodenomad_node::member::Member;
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::wire_client::{WireClient, key};
 

@@ -6,21 +6,20 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use nodenomad_admin::recovery;
 use nodenomad_client::{Client, Error};
+use nodenomad_machine::disk::sim::DiskOp;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_net::wire::Integrity::{self, Corrupt, Disputed, Diverged, Sound, Unchecked};
 use nodenomad_net::wire::{Consistency, ShardScrub};
-use nodenomad_node::disk::sim::DiskOp;
-use nodenomad_node::replica::{ReadError, ReadRequest, directory};
-use nodenomad_node::store::FILE_NAME;
+use nodenomad_replication::replica::{ReadError, ReadRequest, directory};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use nodenomad_store::FILE_NAME;
 use nodenomad_view::cluster::problems::{Problem, ProblemKind};
 use nodenomad_view::observation;
 use nodenomad_view::severity::Severity;
 use tokio::time::sleep;
-
-use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 use crate::query::restricted_client;
 use crate::storage::{assert_rows, metric, write_and_flush};

@@ -8,17 +8,17 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use nodenomad_machine::disk::sim::PowerLoss;
+use nodenomad_machine::member::Member;
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_node::disk::sim::PowerLoss;
-use nodenomad_node::member::Member;
-use nodenomad_node::replica::{ReplicaError, directory, is_sole_voter};
 use nodenomad_node::running::NodeError;
-use nodenomad_node::store::{self, FILE_NAME};
-use nodenomad_node::wal::WalError;
-use tokio::time::{Instant, sleep};
-
+use nodenomad_replication::replica::{ReplicaError, directory, is_sole_voter};
 use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use nodenomad_store as store;
+use nodenomad_store::FILE_NAME;
+use nodenomad_wal::WalError;
+use tokio::time::{Instant, sleep};
 
 const ALL: [ShardId; 4] = [ShardId(0), ShardId(1), ShardId(2), ShardId(3)];
 

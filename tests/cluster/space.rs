@@ -4,11 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_client::{Client, Error, PutOptions};
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::id::ShardId;
-use nodenomad_node::disk::Disk;
-use tokio::time::sleep;
-
 use nodenomad_simulation::{World, for_seeds};
+use tokio::time::sleep;
 
 use crate::disk::incompressible;
 

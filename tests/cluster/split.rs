@@ -20,17 +20,16 @@ use nodenomad_net::wire::placement_step::Step;
 use nodenomad_net::wire::{
     MigrationBegin, MigrationList, PlacementStep, Prepare, Request, ShardSplit, WriteRequest, request,
 };
-use nodenomad_node::raft::group::FIRST_TERM;
-use nodenomad_node::replica::{Replica, directory};
 use nodenomad_node::running::StopReason;
 use nodenomad_node::serve::RANGE_MOVE_WAITERS_MAX;
-use nodenomad_node::store::RUN_SUFFIX;
-use prost::Message;
-use tokio::time::{Instant, sleep, timeout};
-
+use nodenomad_replication::raft::group::FIRST_TERM;
+use nodenomad_replication::replica::{Replica, directory};
 use nodenomad_simulation::machine::{EXEC, Machine};
 use nodenomad_simulation::resharder::{LIMIT, Resharder, ScanWorkload};
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use nodenomad_store::RUN_SUFFIX;
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
 
 /// The longest wait for keys that are moving to another shard, if no node fails.
 const WAIT_MAX: Duration = Duration::from_secs(4);

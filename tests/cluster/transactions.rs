@@ -13,16 +13,15 @@ use nodenomad_net::wire::{
     CommitRequest, FailureCode, OutcomeRequest, OutcomeState, Range, ReadTimestampRequest, ShardSplit,
     TxnStatusRequest, admin_request, reply, request,
 };
-use nodenomad_node::wal::SEGMENT_BYTES;
-use prost::Message;
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::txn_workload::TxnWorkload;
 use nodenomad_simulation::wire_client::{
     WireClient, check, decide, execute_step, is_applied, key, prepare, put, unchanged,
 };
 use nodenomad_simulation::{World, for_first, for_seeds};
+use nodenomad_wal::SEGMENT_BYTES;
+use prost::Message;
+use tokio::time::{Instant, sleep};
 
 /// Time within which the locks of a crashed coordinator are released.
 const LOCK_RELEASE_LIMIT: Duration = Duration::from_secs(5);

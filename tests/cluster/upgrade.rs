@@ -5,18 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_client::Client;
+use nodenomad_machine::disk::is_newer_format;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::identity::JoinToken;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{JoinReply, JoinRequest, TokenNew, UpgradeRequest, UpgradeRequestKind};
-use nodenomad_node::disk::is_newer_format;
 use nodenomad_node::running::{NodeError, StopReason};
-use nodenomad_node::wal::WalError;
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use nodenomad_wal::WalError;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
-
-use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const OLD: ClusterVersion = SUPPORTED.lowest;
 const NEW: ClusterVersion = SUPPORTED.highest;

@@ -4,10 +4,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use serde_json::{Value as Json, json};
-use tokio::task::JoinHandle;
-use tokio::time::sleep;
-
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::restore::{KeyMapping, RestoreJob};
@@ -21,7 +17,6 @@ use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{MigrationBegin, admin_request};
-use nodenomad_node::wal::SEGMENT_BYTES;
 use nodenomad_services::Services;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
@@ -29,6 +24,10 @@ use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use nodenomad_simulation::{World, for_first, for_seeds};
 use nodenomad_sql::views::{Maintainer, View, ViewQuery, ViewStatus};
 use nodenomad_sql::{QueryError, QueryOptions};
+use nodenomad_wal::SEGMENT_BYTES;
+use serde_json::{Value as Json, json};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
 
 use crate::backup;
 use crate::query::{load, query, restricted_client, try_query};

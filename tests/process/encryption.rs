@@ -5,11 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nodenomad_client::private_file;
+use nodenomad_machine::disk::encrypted::WrappingKey;
+
 use crate::support::commands::{eventually, fails, healthy_status, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, program};
-use nodenomad_cmd::private_file;
-use nodenomad_node::disk::encrypted::WrappingKey;
 
 const MARKER: &str = "marker-7f3a9c";
 const KEY_FILE: &str = "NODENOMAD_ENCRYPTION_KEY_FILE";

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use nodenomad_client::{Client, Error};
+use nodenomad_wal::BALLAST_PIECES;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::support::commands::{eventually, run, succeeds};
 use crate::support::{Cluster, LOAD_LOCK, incompressible};
-use nodenomad_client::{Client, Error};
-use nodenomad_node::wal::BALLAST_PIECES;
 
 /// Enough space for the log segments and the same amount of data.
 const SIZE_BYTES: u64 = 768 << 20;

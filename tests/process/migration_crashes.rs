@@ -8,14 +8,15 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, incompressible};
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::job::migration::Stage;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationStatus};
-use nodenomad_node::replica::parse_directory;
+use nodenomad_replication::replica::parse_directory;
 use tokio::time::sleep;
+
+use crate::support::{Cluster, incompressible};
 
 const SHARD: ShardId = ShardId(1);
 /// The shard's size and the copy rate, chosen so that the transfer takes at least a second.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use nodenomad_node::replica::LEADER_TRANSFER_TIMEOUT;
+use nodenomad_replication::replica::LEADER_TRANSFER_TIMEOUT;
 
 use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::{Cluster, NOMAD};

@@ -11,7 +11,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nodenomad_cmd::private_file;
+use nodenomad_client::private_file;
 use nodenomad_net::rng::Rng;
 
 use crate::support::commands::{eventually, fails, run, run_with_input, succeeds};

@@ -8,22 +8,22 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
+use nodenomad_machine::disk::sim::SimDisk;
+use nodenomad_machine::storage::open_read_only;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
-use nodenomad_node::disk::Disk;
-use nodenomad_node::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
-use nodenomad_node::disk::sim::SimDisk;
-use nodenomad_node::raft::state_machine::to_committed;
-use nodenomad_node::raft::types::decode_entry;
-use nodenomad_node::replica::directory;
-use nodenomad_node::shards::list_replicas;
-use nodenomad_node::storage::open_read_only;
-use nodenomad_node::store::{
+use nodenomad_replication::raft::state_machine::to_committed;
+use nodenomad_replication::raft::types::decode_entry;
+use nodenomad_replication::replica::directory;
+use nodenomad_replication::shards::list_replicas;
+use nodenomad_store::{
     CommittedEntry, Digest, FILE_NAME, MemoryBudget, Store, StoreError, StoreOptions, is_tree_file,
 };
-use nodenomad_node::wal::{GroupId, WalOptions, WalReader};
+use nodenomad_wal::{GroupId, WalOptions, WalReader};
 use tempfile::TempDir;
 
 use crate::upgrade::{released, shell};

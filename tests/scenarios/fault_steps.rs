@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad_node::disk::sim::{DiskOp, PowerLoss};
+use nodenomad_machine::disk::sim::{DiskOp, PowerLoss};
 use nodenomad_node::running::NodeError;
-use nodenomad_node::store::FILE_NAME;
+use nodenomad_store::FILE_NAME;
 use tokio::time::timeout;
 
 use crate::language::form::StepArgs;

@@ -59,7 +59,7 @@ pub struct Runner {
     pub counting: Option<CounterLoad>,
     /// The term and leader of each shard at `note terms`.
     pub noted_terms: BTreeMap<ShardId, (u64, usize)>,
-    pub disk_copies: BTreeMap<usize, nodenomad_node::disk::sim::SimDisk>,
+    pub disk_copies: BTreeMap<usize, nodenomad_machine::disk::sim::SimDisk>,
     token: JoinToken,
     started: BTreeMap<String, JoinHandle<Outcome>>,
 }

@@ -25,21 +25,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::wire;
-use nodenomad_node::disk::Disk;
-use nodenomad_node::disk::sim::SimDisk;
-use nodenomad_node::replica::{Replica, directory, is_sole_voter};
 use nodenomad_node::salvage::log_options;
-use nodenomad_node::store::{self, FILE_NAME, StoreError};
-use nodenomad_node::wal::{GroupId, GroupState, WalOptions, inspect};
+use nodenomad_replication::replica::{Replica, directory, is_sole_voter};
+use nodenomad_simulation::World;
+use nodenomad_simulation::machine::Machine;
+use nodenomad_store as store;
+use nodenomad_store::{FILE_NAME, StoreError};
+use nodenomad_wal::{GroupId, GroupState, WalOptions, inspect};
 use tokio::time::sleep;
 
 use crate::faults::FaultKind;
 use crate::run_spec::RunSpec;
-use nodenomad_simulation::World;
-use nodenomad_simulation::machine::Machine;
 
 /// How often the progress of the shards is recorded. A replica can be replaced and removed between two checks.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(50);

@@ -13,9 +13,9 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Membership};
-use nodenomad_node::raft::types::{decode_entry, membership_to_wire};
-use nodenomad_node::replica::Replica;
-use nodenomad_node::wal::LogRecord;
+use nodenomad_replication::raft::types::{decode_entry, membership_to_wire};
+use nodenomad_replication::replica::Replica;
+use nodenomad_wal::LogRecord;
 use openraft::EntryPayload;
 use prost::Message;
 

@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use nodenomad_client::Client;
+use nodenomad_machine::disk::sim::{DiskOp, PowerLoss};
 use nodenomad_model::map::ShardMap;
 use nodenomad_net::rng::Rng;
-use nodenomad_node::disk::sim::{DiskOp, PowerLoss};
-use nodenomad_node::wal::frame::{ParsedBatch, SECTOR, SegmentHeader, read_batch};
+use nodenomad_simulation::World;
+use nodenomad_wal::frame::{ParsedBatch, SECTOR, SegmentHeader, read_batch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin_ops::{merge_shards, migrate_shard, split_shard, transfer_leadership};
 use crate::faults::{Fault, FaultKind};
 use crate::storage;
-use nodenomad_simulation::World;
 
 /// A disk that is set to stop in the middle of an operation has this long to do so. Then the power is cut
 /// regardless.

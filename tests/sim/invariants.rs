@@ -20,13 +20,13 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::time::Timestamp;
 use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::replica::Replica;
 use nodenomad_node::running::Node;
-use nodenomad_node::wal::GroupId;
+use nodenomad_replication::replica::Replica;
+use nodenomad_simulation::World;
+use nodenomad_wal::GroupId;
 use tokio::time::sleep;
 
 use crate::epochs::EpochChecker;
-use nodenomad_simulation::World;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum bytes of entries compared per replica in one check.

@@ -11,11 +11,11 @@ use nodenomad_client::Client;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::scrub_step::Action;
 use nodenomad_net::wire::{Integrity, ScrubPosition, ScrubStep};
-use nodenomad_node::replica::Replica;
 use nodenomad_node::running::Node;
-use nodenomad_node::store::StoreError;
+use nodenomad_replication::replica::Replica;
 use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, run_layout};
+use nodenomad_store::StoreError;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Separates the random numbers of cache misses from all others.

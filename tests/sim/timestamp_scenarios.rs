@@ -22,12 +22,12 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Operation, Put, Write, operation};
 use nodenomad_net::wire::{Consistency, ReadTimestampRequest, reply, request};
-use nodenomad_node::replica::ReadRequest;
+use nodenomad_replication::replica::ReadRequest;
+use nodenomad_simulation::World;
+use nodenomad_simulation::wire_client::{WireClient, decide, prepare};
 use tokio::time::{sleep, timeout};
 
 use crate::vote_check_scenarios::write_of;
-use nodenomad_simulation::World;
-use nodenomad_simulation::wire_client::{WireClient, decide, prepare};
 
 /// The user shard that these scenarios use.
 const USER_SHARD: ShardId = ShardId(1);

@@ -15,14 +15,13 @@ use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Operation, Put, Write, operation};
 use nodenomad_net::wire::Consistency;
-use nodenomad_node::raft::silence::SilenceCause;
-use nodenomad_node::raft::types::{log_id, vote_from_wire};
-use nodenomad_node::replica::{ReadRequest, Replica};
-use nodenomad_node::wal::GroupId;
+use nodenomad_replication::raft::silence::SilenceCause;
+use nodenomad_replication::raft::types::{log_id, vote_from_wire};
+use nodenomad_replication::replica::{ReadRequest, Replica};
+use nodenomad_simulation::World;
+use nodenomad_wal::GroupId;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{sleep, timeout};
-
-use nodenomad_simulation::World;
 
 /// A scripted scenario. It panics on any violation.
 pub type Scenario = fn(Rc<World>) -> LocalBoxFuture<'static, ()>;

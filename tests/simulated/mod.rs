@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use nodenomad_net::containment::OnPanic;
 use nodenomad_net::rng::Rng;
-use nodenomad_node::raft::runtime::simulate;
+use nodenomad_replication::raft::runtime::simulate;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 

@@ -4,7 +4,7 @@
 //! workloads with little data.
 
 use nodenomad_net::rng::Rng;
-use nodenomad_node::store::{CompactionPolicy, RunLayout, WriterOptions};
+use nodenomad_store::{CompactionPolicy, RunLayout, WriterOptions};
 
 /// The default of simulated machines. A few rows fill a file, and a few flushes fill a partition.
 pub const SMALL: RunLayout = RunLayout {

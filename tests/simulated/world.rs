@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nodenomad_client::{Client, Error, Options};
+use nodenomad_machine::member::{Bootstrap, Member, Seed};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::version::{SUPPORTED, VersionRange};
 use nodenomad_net::identity::JoinToken;
@@ -16,11 +17,10 @@ use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::sim::SimNet;
 use nodenomad_net::transport::{Address, Peer, Transport};
 use nodenomad_net::wire::{AdminRequest, ConfigSet, JoinReply, JoinRequest, TokenNew, admin_request};
-use nodenomad_node::member::{Bootstrap, Member, Seed};
 use nodenomad_node::meta::join;
-use nodenomad_node::replica::{Replica, parse_directory};
-use nodenomad_node::wal::GroupId;
+use nodenomad_replication::replica::{Replica, parse_directory};
 use nodenomad_services::Services;
+use nodenomad_wal::GroupId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -6,9 +6,10 @@
 use std::error::Error;
 use std::io;
 
-use super::FILE_MAX_BYTES;
+use nodenomad_machine::disk::is_out_of_space;
 use nodenomad_net::error_chain::causes;
-use nodenomad_node::disk::is_out_of_space;
+
+use super::FILE_MAX_BYTES;
 
 /// Why a file could not be read, written, listed or removed.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -13,12 +13,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_machine::disk::{Disk, EntryMetadata};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
 
 use super::error::BackendError;
 use super::{FILE_MAX_BYTES, FileInfo, is_valid_name, push_file};
-use nodenomad_net::exec::Exec;
-use nodenomad_net::rng::Rng;
-use nodenomad_node::disk::{Disk, EntryMetadata};
 
 /// The folder for files that are still being written.
 const UNFINISHED: &str = ".unfinished";

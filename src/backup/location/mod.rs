@@ -19,15 +19,16 @@ use bytes::Bytes;
 
 pub use self::error::{FailureReason, LocationError};
 
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::real::RealDisk;
+use nodenomad_net::containment::OnPanic;
+use nodenomad_net::exec::Exec;
+
 use self::address::Address;
 use self::bucket::credentials::Environment;
 use self::bucket::{Bucket, DEFAULT_TIMEOUTS, Timeouts, invalid_text};
 use self::error::BackendError;
 use self::folder::Folder;
-use nodenomad_net::containment::OnPanic;
-use nodenomad_net::exec::Exec;
-use nodenomad_node::disk::Disk;
-use nodenomad_node::disk::real::RealDisk;
 
 /// The maximum size of a file. Each file is read and written in one piece.
 pub const FILE_MAX_BYTES: usize = 96 << 20;

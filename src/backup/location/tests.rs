@@ -1,11 +1,12 @@
 use std::path::Path;
 
-use self::server::{Fault, KEY_ID, MockS3Server, SECRET_KEY};
-use super::*;
+use nodenomad_machine::disk::sim::{DiskOp, PowerLoss, SimDisk};
+use nodenomad_machine::wall_clock::SimWallClock;
 use nodenomad_net::exec::Gate;
 use nodenomad_net::rng::Rng;
-use nodenomad_node::disk::sim::{DiskOp, PowerLoss, SimDisk};
-use nodenomad_node::wall_clock::SimWallClock;
+
+use self::server::{Fault, KEY_ID, MockS3Server, SECRET_KEY};
+use super::*;
 
 const INLINE: Exec = Exec::Inline { delay: Duration::from_millis(1), gate: None };
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

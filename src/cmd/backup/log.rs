@@ -125,7 +125,7 @@ impl LogStatus {
         };
         let mut rows = vec![
             ("location", escaped(location)),
-            ("retention", nodenomad_tui::humanize::short_duration(keep_ms)),
+            ("retention", nodenomad_view::humanize::short_duration(keep_ms)),
             ("restorable", restorable),
         ];
         rows.extend(self.failed.as_ref().map(|why| ("failed", escaped(why))));

@@ -1,9 +1,5 @@
 //! Text and JSON output that describes backups.
 
-use serde::Serialize;
-
-use crate::output::ui::Ui;
-use crate::output::{format, table};
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::manifest::{BackupPart, Manifest, user_key_bounds};
 use nodenomad_backup::prefix::KeyPrefix;
@@ -11,7 +7,11 @@ use nodenomad_backup::repository::{BackupState, ManifestRef, Repository};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
-use nodenomad_tui::escape;
+use nodenomad_view::escape;
+use serde::Serialize;
+
+use crate::output::ui::Ui;
+use crate::output::{format, table};
 
 /// One entry of `nomad backup ls`.
 #[derive(Serialize)]

@@ -5,6 +5,9 @@
 //! not detected.
 
 use bytes::Bytes;
+use nodenomad_client::{BatchOperation, Client};
+use nodenomad_model::wording::counted;
+use nodenomad_view::escape;
 use serde::{Deserialize, Serialize};
 
 use crate::bench::keys::{KeyFamily, KeySpace};
@@ -13,9 +16,6 @@ use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use nodenomad_client::{BatchOperation, Client};
-use nodenomad_model::wording::counted;
-use nodenomad_tui::escape;
 
 /// The contents of the marker key: what was loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

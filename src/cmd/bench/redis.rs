@@ -13,6 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use nodenomad_client::private_file;
+use nodenomad_model::wording;
+use nodenomad_net::identity::pem;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::tls;
+use nodenomad_redis::import::resp_client::{RespClient, RespClientError, RespValue, encode_command};
 use rustls::ClientConfig;
 
 use crate::bench::key_chooser::KeyChooser;
@@ -33,12 +39,6 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use crate::private_file;
-use nodenomad_model::wording;
-use nodenomad_net::identity::pem;
-use nodenomad_net::rng::Rng;
-use nodenomad_net::tls;
-use nodenomad_redis::import::resp_client::{RespClient, RespClientError, RespValue, encode_command};
 
 /// Number of connections that load keys. Each pipelines `LOAD_PIPELINE_DEPTH` commands.
 const LOADERS: usize = 16;

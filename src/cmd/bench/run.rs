@@ -10,6 +10,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
+use nodenomad_client::{BatchOperation, Client, ReadOptions};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::wording::counted;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
+use nodenomad_view::escape;
 
 use crate::bench::available::AvailableWrites;
 use crate::bench::history::{CheckResult, History};
@@ -35,12 +41,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::log;
 use crate::output::ui::Ui;
-use nodenomad_client::{BatchOperation, Client, ReadOptions};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::wording::counted;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::rng::Rng;
-use nodenomad_tui::escape;
 
 /// Interval between updates of the progress line.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);

@@ -10,11 +10,11 @@
 use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy;
+use nodenomad_client::private_file;
 
 use crate::input::path_arg::base_dirs;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
-use crate::private_file;
 pub use nodenomad_client::context::{
     Context, ENDPOINTS_MAX, invalid_endpoint_message, is_endpoint, refresh_endpoints,
 };

@@ -4,13 +4,14 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nodenomad_machine::disk::encrypted::WrappingKey;
+use nodenomad_machine::disk::{Disk, is_newer_format, is_out_of_space};
+use nodenomad_machine::storage::{self, StorageError};
+
 use crate::input::path_arg::path_parser;
 use crate::input::unlock_keys::UnlockKeyArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, READ_ONLY_HINT};
-use nodenomad_node::disk::encrypted::WrappingKey;
-use nodenomad_node::disk::{Disk, is_newer_format, is_out_of_space};
-use nodenomad_node::storage::{self, StorageError};
 
 // The options of a command that reads a node's log and shard files.
 #[derive(Clone, Debug, clap::Args)]

@@ -6,8 +6,9 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use nodenomad_client::private_file;
+
 use crate::input::path_arg::state_folder;
-use crate::private_file;
 
 /// After this time, commands try the endpoints in their given order again.
 const LIFETIME: Duration = Duration::from_secs(30);

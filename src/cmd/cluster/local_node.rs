@@ -185,7 +185,7 @@ impl LocalNode {
 
     /// Returns the last lines of the node's log, escaped for a terminal.
     pub fn last_lines(&self) -> Vec<String> {
-        tail(&self.log).iter().map(|line| nodenomad_tui::escape::cell(line.as_bytes())).collect()
+        tail(&self.log).iter().map(|line| nodenomad_view::escape::cell(line.as_bytes())).collect()
     }
 
     fn file(&self) -> Result<NodeFile, Failure> {

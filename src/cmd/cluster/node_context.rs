@@ -7,6 +7,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use nodenomad_machine::disk::encrypted::WrappingKey;
+use nodenomad_machine::member::{Member, read_file};
+use nodenomad_net::identity::Identity;
+use nodenomad_node::server::IDENTITY_FILE;
+
 use crate::cluster::context_file::{Context, ENDPOINTS_MAX, no_context_failure};
 use crate::cluster::data_dir;
 use crate::cluster::node_file::NodeFile;
@@ -14,10 +19,6 @@ use crate::input::path_arg::expand_tilde;
 use crate::input::unlock_keys::UnlockKeyArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_net::identity::Identity;
-use nodenomad_node::disk::encrypted::WrappingKey;
-use nodenomad_node::member::{Member, read_file};
-use nodenomad_node::server::IDENTITY_FILE;
 
 /// Builds a context from the node's own identity and the cluster addresses that it knows.
 pub fn load(data: &Path, keys: &[WrappingKey]) -> Result<Context, Failure> {

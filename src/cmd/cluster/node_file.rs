@@ -5,10 +5,10 @@
 
 use std::path::{Path, PathBuf};
 
+use nodenomad_client::private_file;
 use serde::{Deserialize, Serialize};
 
 use crate::output::failure::{Failure, OrFail};
-use crate::private_file;
 
 /// The contents of `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,6 +7,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nodenomad_admin::{certs, tokens};
+use nodenomad_client::{Client, private_file};
+use nodenomad_net::identity::pem;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -18,10 +21,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::ui::Ui;
-use crate::private_file;
-use nodenomad_admin::{certs, tokens};
-use nodenomad_client::Client;
-use nodenomad_net::identity::pem;
 
 /// How long to wait for the HTTP address of a node that has just started for the first time.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);

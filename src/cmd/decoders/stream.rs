@@ -11,18 +11,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWrite};
-use tokio::sync::watch;
-
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::{Caller, FrameStream, ServeLimits, Service, serve};
 use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
 use nodenomad_net::wire;
-use nodenomad_node::raft::snapshot::runs::{self, ManifestDigest};
+use nodenomad_replication::raft::snapshot::runs::{self, ManifestDigest};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWrite};
+use tokio::sync::watch;
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 /// A timeout that is far longer than any input needs.

@@ -9,6 +9,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use nodenomad_client::{Client, RangeQuery, ReadOptions};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::KeyRange;
+use nodenomad_view::cluster::ShardView;
 use tokio::time::Instant;
 
 use crate::demo::ledger::{self, KEYS, Ledger};
@@ -16,10 +20,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use nodenomad_client::{Client, RangeQuery, ReadOptions};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::KeyRange;
-use nodenomad_tui::view::ShardView;
 
 /// Maximum time for the replicas to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,15 +5,14 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use nodenomad_machine::process::raise_open_file_limit;
+use nodenomad_tui::theme::Severity;
+use nodenomad_view::humanize;
 use tokio::time::Instant;
 
+use super::Finding;
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use nodenomad_node::process::raise_open_file_limit;
-use nodenomad_tui::humanize;
-use nodenomad_tui::theme::Severity;
-
-use super::Finding;
 
 /// The recommended minimum for the open file limit. Each shard and each connection uses a file descriptor.
 const FILES_MIN: u64 = 4096;

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::output::failure::Failure;
 use nodenomad_graph::EdgeId;
-use nodenomad_tui::escape;
+use nodenomad_view::escape;
+
+use crate::output::failure::Failure;
 
 /// The maximum number of vertices and edges in a drawing.
 pub const DRAWN_MAX: usize = 200;

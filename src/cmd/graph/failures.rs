@@ -1,10 +1,11 @@
 //! Converts the errors of the graph library into the failures of commands.
 
+use nodenomad_graph::{GraphError, Limit};
+use nodenomad_view::escape;
+
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use crate::output::results::syntax_failure;
-use nodenomad_graph::{GraphError, Limit};
-use nodenomad_tui::escape;
 
 pub trait OrGraphFail<T> {
     /// `what` says what failed, in terms that the user knows.

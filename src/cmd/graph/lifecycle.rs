@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_admin::graphs;
+use nodenomad_admin::jobs::JobOptions;
+use nodenomad_graph::{CheckReport, Graph, GraphOptions, Stats};
+use nodenomad_model::wording::counted;
+use nodenomad_view::escape;
 use serde::Serialize;
 use serde_json::json;
 
@@ -17,11 +22,6 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
-use nodenomad_admin::graphs;
-use nodenomad_admin::jobs::JobOptions;
-use nodenomad_graph::{CheckReport, Graph, GraphOptions, Stats};
-use nodenomad_model::wording::counted;
-use nodenomad_tui::escape;
 
 /// Create a graph
 ///

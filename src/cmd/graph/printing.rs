@@ -3,6 +3,9 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use nodenomad_graph::{EdgeId, GraphSnapshot, Properties, ReadCounter, Vertex};
+use nodenomad_query::Value;
+use nodenomad_view::escape;
 use serde::Serialize;
 use serde_json::json;
 
@@ -10,9 +13,6 @@ use crate::output::failure::Failure;
 use crate::output::progress::{Progress, Unit};
 use crate::output::results::ResultPrinter;
 use crate::output::ui::{Format, Ui};
-use nodenomad_graph::{EdgeId, GraphSnapshot, Properties, ReadCounter, Vertex};
-use nodenomad_query::Value;
-use nodenomad_tui::escape;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -1,5 +1,10 @@
 //! `nomad graph query`: runs a query in the Cypher subset.
 
+use nodenomad_graph::Properties;
+use nodenomad_graph::cypher::{Query, StepReport, Value};
+use nodenomad_model::text;
+use nodenomad_query::TEXT_MAX_BYTES;
+use nodenomad_view::escape;
 use serde_json::{Value as Json, json};
 
 use super::arguments::{BudgetArgs, parse_property};
@@ -13,11 +18,6 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::results::report_warnings;
 use crate::output::ui::{Ui, json};
-use nodenomad_graph::Properties;
-use nodenomad_graph::cypher::{Query, StepReport, Value};
-use nodenomad_model::text;
-use nodenomad_query::TEXT_MAX_BYTES;
-use nodenomad_tui::escape;
 
 const WHAT: &str = "the query failed";
 

@@ -1,5 +1,9 @@
 //! `nomad graph find`, `neighbors`, `traverse` and `path`: the reads that need no query language.
 
+use nodenomad_graph::{Filter, GraphSnapshot, Neighbor, Neighbors};
+use nodenomad_model::wording::counted;
+use nodenomad_query::Value;
+use nodenomad_view::escape;
 use serde_json::json;
 
 use super::arguments::{BudgetArgs, EdgeArgs, filter};
@@ -10,10 +14,6 @@ use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
-use nodenomad_graph::{Filter, GraphSnapshot, Neighbor, Neighbors};
-use nodenomad_model::wording::counted;
-use nodenomad_query::Value;
-use nodenomad_tui::escape;
 
 /// List the vertices that have a label and pass a condition
 ///

@@ -8,11 +8,11 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
+use nodenomad_model::key::KeyRange;
+use nodenomad_view::escape;
 
 use crate::output::failure::Failure;
 use crate::output::format;
-use nodenomad_model::key::KeyRange;
-use nodenomad_tui::escape;
 
 /// Options that control how key arguments are parsed.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -5,11 +5,11 @@
 use std::path::Path;
 
 use chrono::{DateTime, SecondsFormat};
-
-use crate::output::failure::{Failure, OrFail};
-use crate::private_file;
+use nodenomad_client::private_file;
 use nodenomad_net::identity::cluster_secret::ClusterSecret;
 use nodenomad_node::formation::keyring::SecretFile;
+
+use crate::output::failure::{Failure, OrFail};
 
 const DEADLINE_PREFIX: &str = "found-until=";
 

@@ -9,14 +9,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nodenomad_machine::disk::encrypted::WrappingKey;
+use nodenomad_model::text;
 use zeroize::Zeroizing;
 
 use crate::input::path_arg::path_parser;
 use crate::input::shell_command::{self, CommandOptions};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use nodenomad_model::text;
-use nodenomad_node::disk::encrypted::WrappingKey;
 
 /// The maximum size of a key file, or of a key command's output, in bytes.
 pub const SOURCE_MAX_BYTES: u64 = 64 << 10;
@@ -188,7 +188,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn reading_a_key_prevents_piped_core_dumps() {
-        use nodenomad_node::process;
+        use nodenomad_machine::process;
         use rustix::process::{DumpableBehavior, dumpable_behavior};
         KeySource::Command(format!("echo {}", "ab".repeat(32))).read().await.unwrap();
         assert_eq!(dumpable_behavior().unwrap(), DumpableBehavior::NotDumpable);

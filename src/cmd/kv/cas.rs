@@ -2,6 +2,9 @@
 
 use std::ffi::OsString;
 
+use nodenomad_client::{self as client, Expected};
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape::{self, AsText, JsonKey, JsonRow};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -10,9 +13,6 @@ use crate::input::key_args::KeyArgs;
 use crate::kv::put::value_from_arg;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
-use nodenomad_client::{self as client, Expected};
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
 
 /// Write a value if the key has the expected value
 ///

@@ -3,6 +3,11 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use nodenomad_admin::jobs::{self, Deletion};
+use nodenomad_model::data_job::JobKind;
+use nodenomad_model::data_job::wire::Range;
+use nodenomad_view::escape::{self, JsonKey};
+use nodenomad_view::humanize::{count, counted};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -14,11 +19,6 @@ use crate::kv::write_state::{ResultKind, SeenArg, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
 use crate::output::progress::{Progress, Unit};
-use nodenomad_admin::jobs::{self, Deletion};
-use nodenomad_model::data_job::JobKind;
-use nodenomad_model::data_job::wire::Range;
-use nodenomad_tui::escape::{self, JsonKey};
-use nodenomad_view::humanize::{count, counted};
 
 /// The bytes that end a segment of a key.
 const SEPARATORS: &[u8] = b"/:";

@@ -2,6 +2,13 @@
 
 use std::ffi::OsString;
 
+use nodenomad_client::types::ReadSource;
+use nodenomad_client::{Client, Error, Value};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::browse::content;
+use nodenomad_view::escape::{self, JsonRow};
+
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
@@ -12,12 +19,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, Ui};
 use crate::output::{format, table};
-use nodenomad_client::types::ReadSource;
-use nodenomad_client::{Client, Error, Value};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::{self, JsonRow};
-use nodenomad_view::browse::content;
 
 /// Print the value of a key
 ///

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 
+use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -11,7 +12,6 @@ use crate::kv::write_state::{ResultKind, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
 use crate::output::ui::Ui;
-use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// Increment a counter and print its new value
 ///

@@ -7,6 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::types::Register;
+use nodenomad_client::{Cas, PutOptions};
+use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -17,11 +22,6 @@ use crate::kv::write_state::{ResultKind, SeenArg, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
-use nodenomad_client::types::Register;
-use nodenomad_client::{Cas, PutOptions};
-use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// Write a value
 ///

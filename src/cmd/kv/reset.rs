@@ -2,12 +2,13 @@
 
 use std::ffi::OsString;
 
+use nodenomad_view::escape;
+
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
 use crate::kv::write_state::{ResultKind, SeenArg, report};
 use crate::output::failure::{CommandResult, OrFail};
-use nodenomad_tui::escape;
 
 /// Reset a counter and print what remains
 ///

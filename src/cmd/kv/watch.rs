@@ -4,6 +4,12 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use nodenomad_client::{Change, ChangeKind, ChangeSet};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::transport::quic::now_ms;
+use nodenomad_view::escape::{self, AsText, JsonKey, JsonRow};
+use nodenomad_view::watch::missing_history;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
@@ -15,12 +21,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
 use crate::output::{format, stdio};
-use nodenomad_client::{Change, ChangeKind, ChangeSet};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::transport::quic::now_ms;
-use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
-use nodenomad_view::watch::missing_history;
 
 /// Interval between progress lines with `--progress`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

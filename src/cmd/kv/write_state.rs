@@ -3,14 +3,14 @@
 //! Both states are a success, with exit code 0. An accepted write has no result, so a command that prints a result
 //! prints `accepted` in its place.
 
+use nodenomad_client::{Client, WriteState};
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
-use nodenomad_client::{Client, WriteState};
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// The causal context of a write.
 #[derive(Clone, Debug, clap::Args)]

@@ -2,6 +2,11 @@
 
 use std::path::Path;
 
+use nodenomad_admin::outbox::WriteView;
+use nodenomad_machine::disk::encrypted::WrappingKey;
+use nodenomad_machine::member::Member;
+use nodenomad_net::wire::LaneOperation;
+use nodenomad_outbox::lane_file::{self, LaneName};
 use serde::Serialize;
 
 use super::listing::write_text;
@@ -9,11 +14,6 @@ use crate::cluster::data_dir;
 use crate::output::failure::Failure;
 use crate::output::format;
 use crate::output::ui::Ui;
-use nodenomad_admin::outbox::WriteView;
-use nodenomad_net::wire::LaneOperation;
-use nodenomad_node::disk::encrypted::WrappingKey;
-use nodenomad_node::member::Member;
-use nodenomad_outbox::lane_file::{self, LaneName};
 
 #[derive(Serialize)]
 struct PendingView {

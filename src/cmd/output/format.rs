@@ -1,5 +1,5 @@
 //! Parses durations, sizes and keys from user input, and re-exports the formatting functions of
-//! [`nodenomad_tui::humanize`].
+//! [`nodenomad_view::humanize`].
 //!
 //! Guarantees: a printed value can be parsed again. This module does not read the clock.
 
@@ -7,14 +7,14 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
+use nodenomad_model::config;
+use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_view::escape;
 
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use nodenomad_model::config;
-use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
-use nodenomad_tui::escape;
-pub use nodenomad_tui::humanize::{count, datetime, format_duration, parse_duration, size};
 pub use nodenomad_view::access::rule;
+pub use nodenomad_view::humanize::{count, datetime, format_duration, parse_duration, size};
 
 /// Parses a size such as `50MiB`, `1GiB` or `4096`.
 pub fn parse_size(text: &str) -> Result<u64, String> {

@@ -5,13 +5,14 @@
 
 use std::fmt::Write;
 
+use nodenomad_query::{SyntaxError, Value, Warning, verbatim};
+use nodenomad_view::escape;
+
 use crate::output::csv::CsvLines;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::json_text::{compact, would_be_rounded};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
-use nodenomad_query::{SyntaxError, Value, Warning, verbatim};
-use nodenomad_tui::escape;
 
 /// The rows and the bytes from which the widths of the columns are chosen.
 const LAYOUT_ROWS: usize = 200;

@@ -1,19 +1,20 @@
 //! `nomad recover snapshots`, `status` and `accept`: the commands that declare and resolve history cuts.
 
+use nodenomad_admin::cuts::{self, Cut};
+use nodenomad_machine::disk::real::is_in_use;
+use nodenomad_machine::member::Member;
+use nodenomad_machine::storage;
+use nodenomad_model::key::Key;
+use nodenomad_model::wording::counted;
+use nodenomad_net::transport::quic::now_ms;
+use nodenomad_node::incarnation::{accept_rollback, is_log_outdated};
+
 use super::{BoundView, SurvivorDirs};
 use crate::backup::report::describe_boundary;
 use crate::cluster::global::Global;
 use crate::cluster::{data_dir, session};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
-use nodenomad_admin::cuts::{self, Cut};
-use nodenomad_model::key::Key;
-use nodenomad_model::wording::counted;
-use nodenomad_net::transport::quic::now_ms;
-use nodenomad_node::disk::real::is_in_use;
-use nodenomad_node::incarnation::{accept_rollback, is_log_outdated};
-use nodenomad_node::member::Member;
-use nodenomad_node::storage;
 
 pub(super) async fn accept_snapshots(global: &Global, nodes: &SurvivorDirs) -> CommandResult {
     let ui = global.ui();

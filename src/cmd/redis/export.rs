@@ -4,6 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use nodenomad_backup::history_hold::HistoryHoldGuard;
+use nodenomad_client::Error;
+use nodenomad_client::private_file::PartialFile;
+use nodenomad_model::wording::counted;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
+use nodenomad_redis::import::{BackLength, ExportOptions, Exported, Import, ImportError};
 use serde::Serialize;
 
 use super::failures::describe;
@@ -14,13 +21,6 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use crate::private_file::PartialFile;
-use nodenomad_backup::history_hold::HistoryHoldGuard;
-use nodenomad_client::Error;
-use nodenomad_model::wording::counted;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::rng::Rng;
-use nodenomad_redis::import::{BackLength, ExportOptions, Exported, Import, ImportError};
 
 #[derive(Debug, Args)]
 pub struct ExportArgs {

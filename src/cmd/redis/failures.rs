@@ -1,13 +1,14 @@
 //! Reports in which state a failed import has left the cluster, and how to continue.
 
-use super::report::{KEY_COLUMNS, keys_and_libraries};
-use crate::output::exit::Exit;
-use crate::output::failure::Failure;
 use nodenomad_client::Error;
 use nodenomad_model::wording::counted;
 use nodenomad_redis::import::resp_client::RespClientError;
 use nodenomad_redis::import::{CHECKPOINT_KEY, Import, ImportError, NamedKey, Source};
-use nodenomad_tui::escape;
+use nodenomad_view::escape;
+
+use super::report::{KEY_COLUMNS, keys_and_libraries};
+use crate::output::exit::Exit;
+use crate::output::failure::Failure;
 
 /// A refusal names at most this many keys.
 const EXAMPLES_MAX: usize = 3;

@@ -4,6 +4,9 @@ use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nodenomad_model::wording::counted;
+use nodenomad_redis::import::{FollowOptions, FollowState, FollowStatus, Import, ImportError, Server};
+use nodenomad_view::escape;
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -16,9 +19,6 @@ use crate::output::failure::CommandResult;
 use crate::output::format;
 use crate::output::interruption::InterruptionNotice;
 use crate::output::ui::{self, Format, Ui};
-use nodenomad_model::wording::counted;
-use nodenomad_redis::import::{FollowOptions, FollowState, FollowStatus, Import, ImportError, Server};
-use nodenomad_tui::escape;
 
 /// An unchanged state is shown this often as text, and (below) as a line of JSON.
 const TEXT_INTERVAL: Duration = Duration::from_secs(5);

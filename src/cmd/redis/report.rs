@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use nodenomad_model::wording::counted;
+use nodenomad_redis::import::{Copied, Inspection, NamedKey, Plan, Tally, Verification};
+use nodenomad_view::escape::{self, JsonKey};
 use serde::Serialize;
 
 use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
 use crate::output::format;
 use crate::output::ui::Ui;
-use nodenomad_model::wording::counted;
-use nodenomad_redis::import::{Copied, Inspection, NamedKey, Plan, Tally, Verification};
-use nodenomad_tui::escape::{self, JsonKey};
 
 pub const KEY_COLUMNS: usize = 28;
 

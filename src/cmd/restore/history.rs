@@ -2,18 +2,6 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
-use tokio::time::Instant;
-
-use crate::cluster::global::Global;
-use crate::cluster::session;
-use crate::input::time_arg::{TimeArg, cluster_time};
-use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
-use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
-use crate::output::format;
-use crate::output::progress::{Progress, Unit};
-use crate::output::ui::Ui;
 use nodenomad_admin::jobs::{self, JobOptions};
 use nodenomad_backup::history_restore::{DefinitionPolicy, HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
@@ -26,8 +14,20 @@ use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
-use nodenomad_tui::escape;
+use nodenomad_view::escape;
 use nodenomad_view::jobs::JobView;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use crate::cluster::global::Global;
+use crate::cluster::session;
+use crate::input::time_arg::{TimeArg, cluster_time};
+use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
+use crate::output::exit::Exit;
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::format;
+use crate::output::progress::{Progress, Unit};
+use crate::output::ui::Ui;
 
 /// The result of a restore or of its dry run.
 #[derive(Serialize)]

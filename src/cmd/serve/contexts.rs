@@ -7,13 +7,14 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
+use nodenomad_machine::member;
+use nodenomad_node::server::ReadyInfo;
+
 use crate::cluster::context_file::{Context, Contexts, DEFAULT};
 use crate::cluster::session;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
 use crate::serve::options::{ServeConfig, StartMode};
-use nodenomad_node::member;
-use nodenomad_node::server::ReadyInfo;
 
 pub const HOW_TO_GET_A_CONTEXT: &str = "to get an administrator's context, set NODENOMAD_DATA and the source of \
      the encryption key, and run nomad user cert admin --file FILE, with a FILE on another disk";

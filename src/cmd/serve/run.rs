@@ -10,6 +10,31 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_admin::tokens;
+use nodenomad_client::private_file;
+use nodenomad_gateway::Host;
+use nodenomad_gateway::operator_certificate::OperatorCertificate;
+use nodenomad_machine::disk::encrypted::WrappingKey;
+use nodenomad_machine::disk::{is_newer_format, is_out_of_descriptors, is_out_of_space};
+use nodenomad_machine::storage::{self, StorageOptions};
+use nodenomad_machine::{member, process};
+use nodenomad_model::locality::Locality;
+use nodenomad_net::error_chain;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::transport::Address;
+use nodenomad_node::formation::candidate::FormationError;
+use nodenomad_node::http::STARTING;
+use nodenomad_node::incarnation::IncarnationError;
+use nodenomad_node::meta::join::JoinError;
+use nodenomad_node::readiness::Readiness;
+use nodenomad_node::running::NodeError;
+use nodenomad_node::server::{
+    InitMode, NodeHandle, ReadyInfo, Server, ServerOptions, StartError, StopReason,
+};
+use nodenomad_replication::replica::ReplicaError;
+use nodenomad_services::{Services, shutdown_wait};
+use nodenomad_wal::WalError;
+
 use crate::cluster::context_file::{Context, Contexts};
 use crate::cluster::data_dir;
 use crate::cluster::global::Global;
@@ -20,34 +45,9 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail, READ_ONLY_HINT};
 use crate::output::log;
 use crate::output::ui::Ui;
-use crate::private_file;
 use crate::serve::options::{Serve, ServeConfig, StartMode};
 use crate::serve::systemd::Notifier;
 use crate::serve::{addresses, backups, contexts};
-use nodenomad_admin::tokens;
-use nodenomad_gateway::Host;
-use nodenomad_gateway::operator_certificate::OperatorCertificate;
-use nodenomad_model::locality::Locality;
-use nodenomad_net::error_chain;
-use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::Address;
-use nodenomad_node::disk::encrypted::WrappingKey;
-use nodenomad_node::disk::{is_newer_format, is_out_of_descriptors, is_out_of_space};
-use nodenomad_node::formation::candidate::FormationError;
-use nodenomad_node::http::STARTING;
-use nodenomad_node::incarnation::IncarnationError;
-use nodenomad_node::member;
-use nodenomad_node::meta::join::JoinError;
-use nodenomad_node::process;
-use nodenomad_node::readiness::Readiness;
-use nodenomad_node::replica::ReplicaError;
-use nodenomad_node::running::NodeError;
-use nodenomad_node::server::{
-    InitMode, NodeHandle, ReadyInfo, Server, ServerOptions, StartError, StopReason,
-};
-use nodenomad_node::storage::{self, StorageOptions};
-use nodenomad_node::wal::WalError;
-use nodenomad_services::{Services, shutdown_wait};
 
 /// How often context files are compared with the current membership.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -526,9 +526,10 @@ fn has_io_cause(error: &StartError, predicate: fn(&io::Error) -> bool) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_machine::disk::newer_format_error;
+    use nodenomad_store::StoreError;
+
     use super::*;
-    use nodenomad_node::disk::newer_format_error;
-    use nodenomad_node::store::StoreError;
 
     #[test]
     fn empty_directory_needs_bootstrap_or_join() {

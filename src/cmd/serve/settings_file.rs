@@ -5,12 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
+use nodenomad_client::private_file;
+use nodenomad_machine::member;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 
 use crate::output::failure::{Failure, OrFail};
-use crate::private_file;
-use nodenomad_node::member;
 
 /// Reads a settings file. `names` lists the valid settings, for error messages.
 pub fn read<T: DeserializeOwned>(path: &Path, names: &[String]) -> Result<T, Failure> {

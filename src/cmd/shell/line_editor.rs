@@ -9,6 +9,7 @@
 use std::borrow::Cow;
 use std::sync::mpsc;
 
+use nodenomad_client::{Client, private_file};
 use rustyline::completion::{Completer, Pair};
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -21,9 +22,7 @@ use tokio::sync::oneshot;
 
 use crate::input::path_arg::state_folder;
 use crate::output::failure::{Failure, OrFail};
-use crate::private_file;
 use crate::shell::{completion, is_unfinished, paste};
-use nodenomad_client::Client;
 
 /// Maximum number of history entries.
 const HISTORY_MAX: usize = 1_000;

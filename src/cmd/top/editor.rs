@@ -6,9 +6,10 @@ use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 
-use crate::input::source;
-use crate::private_file;
+use nodenomad_client::private_file;
 use nodenomad_model::key::VALUE_MAX_BYTES;
+
+use crate::input::source;
 
 /// Ignores SIGINT while it exists, because the terminal sends the editor's Ctrl-C to this process too.
 struct IgnoredInterrupt(libc::sigaction);

@@ -1,5 +1,8 @@
 //! `nomad txn begin`: starts a transaction that spans several commands.
 
+use nodenomad_client::{Client, Draft};
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape::AsText;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -8,9 +11,6 @@ use crate::input::time_arg::TimeArg;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::txn::state::{StoredTxn, TxnStore};
-use nodenomad_client::{Client, Draft};
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::AsText;
 
 /// Options that select a transaction's snapshot and whether it can write.
 #[derive(Clone, Copy, Debug, clap::Args)]

@@ -1,5 +1,9 @@
 //! `nomad txn commit` and `nomad txn rollback`: end a transaction that spans several commands.
 
+use nodenomad_client::{Client, FinalizedTxn};
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape::{self, AsText};
+
 use crate::cluster::global::{Global, TIMEOUT_DEFAULT};
 use crate::cluster::session;
 use crate::output::exit::Exit;
@@ -8,9 +12,6 @@ use crate::output::format;
 use crate::txn::begin::{TxnArg, TxnOutput};
 use crate::txn::state::{LockedTxn, RESTART_HINT, TxnStage, TxnStore};
 use crate::txn::steps::{CommitFailure, commit_failure};
-use nodenomad_client::{Client, FinalizedTxn};
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::{self, AsText};
 
 /// Commit a transaction atomically
 ///

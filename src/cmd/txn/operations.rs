@@ -7,6 +7,9 @@
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
+use nodenomad_client::{self as client, RangeQuery, Txn};
+use nodenomad_view::escape::{self, JsonKey};
+
 use crate::cluster::global::{Global, TIMEOUT_DEFAULT};
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
@@ -17,8 +20,6 @@ use crate::output::format;
 use crate::range::RowPrinter;
 use crate::txn::begin::TxnArg;
 use crate::txn::state::{RESTART_HINT, TxnStage, TxnStore};
-use nodenomad_client::{self as client, RangeQuery, Txn};
-use nodenomad_tui::escape::{self, JsonKey};
 
 /// Read a key within a transaction
 ///

@@ -3,6 +3,9 @@
 //! Results go to stdout, in the order of the commands, and everything else goes to stderr. The JSON format is
 //! a stable interface.
 
+use nodenomad_client::{Client, Row};
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape::{self, AsText, JsonKey, JsonRow};
 use serde::Serialize;
 
 use crate::output::failure::Failure;
@@ -10,9 +13,6 @@ use crate::output::format;
 use crate::output::ui::{Format, Ui};
 use crate::txn::deletions::{self, Deletions};
 use crate::txn::steps::{ScriptResult, StepOutcome, StepResult};
-use nodenomad_client::{Client, Row};
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
 
 #[derive(Serialize)]
 struct ScriptReport {

@@ -2,6 +2,9 @@
 
 use std::time::UNIX_EPOCH;
 
+use nodenomad_client::{Draft, PlannedWrite, TransactionName, TransactionOutcome};
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -11,9 +14,6 @@ use crate::output::failure::{CommandResult, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
 use crate::txn::state::{LockedTxn, TxnStage, TxnStore};
-use nodenomad_client::{Draft, PlannedWrite, TransactionName, TransactionOutcome};
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// Show a transaction's pending writes or its outcome
 ///

@@ -22,6 +22,9 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use nodenomad_client::{Client, Draft, FinalizedTxn, private_file};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::rng::Rng;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::poll;
@@ -29,10 +32,6 @@ use crate::input::path_arg::state_folder;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
-use crate::private_file;
-use nodenomad_client::{Client, Draft, FinalizedTxn};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::rng::Rng;
 
 /// Maximum file size in bytes, enough for the largest transaction in base64.
 const FILE_MAX_BYTES: u64 = 128 << 20;

@@ -6,18 +6,18 @@
 use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
+use nodenomad_client::{self as client, Cause, Client, Draft, RangeQuery, Row, Txn, Value};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::script::{self, Condition, Environment, ScriptCommand, SourcePosition, Step};
+use nodenomad_model::text;
+use nodenomad_model::time::Timestamp;
+use nodenomad_view::escape;
 use parking_lot::Mutex;
 
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
 use crate::output::ui::Ui;
-use nodenomad_client::{self as client, Cause, Client, Draft, RangeQuery, Row, Txn, Value};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::script::{self, Condition, Environment, ScriptCommand, SourcePosition, Step};
-use nodenomad_model::text;
-use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape;
 
 /// Maximum total size of the keys and values that one script reads, in bytes.
 pub const RESULTS_MAX_BYTES: usize = 64 << 20;

@@ -3,14 +3,14 @@
 //! The command changes nothing, and does not wait for another command that is using the transaction.
 
 use futures_util::future::join_all;
+use nodenomad_client::{Client, Draft, TransactionName};
+use nodenomad_model::wording::counted;
+use nodenomad_view::escape;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::failure::{Failure, OrFail};
 use crate::txn::state::{TxnStage, TxnStore};
-use nodenomad_client::{Client, Draft, TransactionName};
-use nodenomad_model::wording::counted;
-use nodenomad_tui::escape;
 
 /// Maximum number of keys in an open transaction's read set that are checked for changes.
 const CHECKED_KEYS_MAX: usize = 64;

@@ -1,10 +1,11 @@
 //! Maps cluster errors to Redis error replies. Clients decide how to react from the first word of the error.
 
-use crate::error_replies::{NOT_AN_INTEGER, OVERFLOW, TOO_LONG};
-use crate::reply::Reply;
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_model::wire::Refusal;
+use nodenomad_resp::reply::Reply;
+
+use crate::error_replies::{NOT_AN_INTEGER, OVERFLOW, TOO_LONG};
 
 /// Most clients retry the command after either of these two errors.
 const LOADING: &str = "LOADING Redis is loading the dataset in memory";

@@ -1,8 +1,8 @@
 //! Error replies for invalid commands. The constants match Redis word for word, because applications compare
 //! these texts.
 
-use crate::reply::Reply;
 use nodenomad_gateway::{CHANNEL_MAX_BYTES, MESSAGE_MAX_BYTES};
+use nodenomad_resp::reply::Reply;
 
 pub const SYNTAX: &str = "ERR syntax error";
 pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";

@@ -42,8 +42,6 @@
 // The future of a command nests deeply, and the compiler recurses to prove that it is `Send`.
 #![recursion_limit = "256"]
 
-pub use nodenomad_resp::{number, reply, request};
-
 /// The fuzz targets of this gateway, and of the crates that it is built on.
 pub mod fuzzing {
     pub use nodenomad_lua::fuzzing as lua;

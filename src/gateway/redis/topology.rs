@@ -19,14 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_gateway::{Caller, Host, ReadPurpose};
+use nodenomad_model::balance::split_points::hash_tag;
+use nodenomad_model::id::NodeId;
+use nodenomad_resp::reply::Reply;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::peer_query::PeerQuery;
-use crate::reply::Reply;
-use nodenomad_gateway::{Caller, Host, ReadPurpose};
-use nodenomad_model::balance::split_points::hash_tag;
-use nodenomad_model::id::NodeId;
 
 /// The number of hash slots in Redis Cluster.
 pub const SLOTS: u16 = 16_384;

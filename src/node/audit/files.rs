@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::{Disk, DiskFile};
+use nodenomad_machine::disk::{Disk, DiskFile};
 
 /// Maximum number of files.
 pub const FILES_MAX: usize = 8;
@@ -134,9 +134,10 @@ fn path(number: u64) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::disk::sim::SimDisk;
+    use nodenomad_machine::disk::sim::SimDisk;
     use nodenomad_net::rng::Rng;
+
+    use super::*;
 
     fn line(n: usize) -> String {
         format!("{{\"n\":{n}}}")

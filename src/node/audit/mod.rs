@@ -28,19 +28,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
-use serde::Serialize;
-use tokio::sync::oneshot;
-
+use nodenomad_machine::clock::Clock;
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::access::directory::key_id;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::{Exec, Queue};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::OnBehalfOf;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use serde::Serialize;
+use tokio::sync::oneshot;
 
-use super::clock::Clock;
-use super::disk::Disk;
 use files::AuditFiles;
 use rate_limit::{AuditRateLimiter, WINDOW};
 

@@ -1,11 +1,11 @@
 //! Tests of recorded and lost audit lines, on a simulated disk.
 
+use nodenomad_machine::disk::sim::SimDisk;
+use nodenomad_machine::wall_clock::SimWallClock;
 use serde_json::Value;
 use tokio::task::LocalSet;
 
 use super::*;
-use crate::disk::sim::SimDisk;
-use crate::wall_clock::SimWallClock;
 
 const INLINE: Exec = Exec::Inline { delay: Duration::from_millis(1), gate: None };
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_machine::wall_clock::SimWallClock;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::UserRecord;
+use nodenomad_net::identity::{Secrets, UserToken};
 use prost::Message;
 use tokio::task::LocalSet;
 
 use super::*;
-use crate::wall_clock::SimWallClock;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::wire::UserRecord;
-use nodenomad_net::identity::{Secrets, UserToken};
 
 const NOW_MS: u64 = 1_767_225_600_000;
 const LATER_MS: u64 = NOW_MS + 3_600_000;

@@ -12,17 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
-
-use crate::disk::Disk;
-use crate::enrollment;
-use crate::meta::addresses::AddressBook;
-use crate::meta::join::{self, JoinHandler};
-use crate::meta::reports::NodeReports;
-use crate::meta::secret_join::SECRET_NOT_ACCEPTED;
-use crate::meta::trusted_keys::node_key_hashes;
-use crate::meta::view::ClusterMetadata;
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::formation::decision::Probe;
 use nodenomad_model::formation::reason::Silence;
 use nodenomad_model::formation::secret::{accepted_keys, file_problem};
@@ -33,11 +23,20 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::cluster_secret::{self, Side};
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{FormationReply, FormationRequest, NodeCheck};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 use super::exchange::{self, PeerClient};
 use super::neighbors::Neighbors;
 use super::options::FormationDeps;
 use super::progress::Progress;
+use crate::enrollment;
+use crate::meta::addresses::AddressBook;
+use crate::meta::join::{self, JoinHandler};
+use crate::meta::reports::NodeReports;
+use crate::meta::secret_join::SECRET_NOT_ACCEPTED;
+use crate::meta::trusted_keys::node_key_hashes;
+use crate::meta::view::ClusterMetadata;
 
 /// The pause between polls while the member withholds service or finds no meta leader.
 const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(500);

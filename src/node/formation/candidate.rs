@@ -14,15 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::future::{BoxFuture, ready};
-use parking_lot::Mutex;
-use prost::Message;
-use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
-
-use crate::disk::Disk;
-use crate::enrollment::{self, InitError, Initialised};
-use crate::member::{Bootstrap, FORMATION_FILE, FoundingTerms, read_file, write_file};
-use crate::wall_clock::WallClock;
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::member::{Bootstrap, FORMATION_FILE, FoundingTerms, read_file, write_file};
+use nodenomad_machine::wall_clock::WallClock;
 use nodenomad_model::formation::decision::{self, Decision, Founding, JoinTarget, Origin, Probe};
 use nodenomad_model::formation::reason::WaitReason;
 use nodenomad_model::version::VersionRange;
@@ -33,11 +27,16 @@ use nodenomad_net::kind;
 use nodenomad_net::rpc::{FrameStream, ServeLimits, Service, serve};
 use nodenomad_net::transport::{Address, Class, Connection, Transport};
 use nodenomad_net::wire::{FormationReply, FormationRequest, JoinRequest, SecretJoin};
+use parking_lot::Mutex;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 
 use super::exchange::{self, PeerClient};
 use super::options::{FormationDeps, FormationOptions};
 use super::progress::{LOOKING, Progress};
 use super::registry;
+use crate::enrollment::{self, InitError, Initialised};
 
 /// The directories that hold data. Quarantined replicas stay in `replicas`.
 const DATA_DIRS: [&str; 3] = ["wal", "replicas", "sole"];

@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::{Disk, EntryMetadata};
+use nodenomad_machine::disk::{Disk, EntryMetadata};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::load_history::{NODE_RESOLUTIONS, Resolution, SHARD_RESOLUTIONS, Window};
 use nodenomad_model::timeline::{LEADER_KIND, NewestEvents, PAGE_EVENTS_MAX};

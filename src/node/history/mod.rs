@@ -25,14 +25,12 @@ pub mod recorder;
 use std::io;
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
-
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::load_history::{InvalidWindow, Window};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::wire::{HistoryReply, HistoryRequest, LoadQuery, history_request::Query};
-
-use super::disk::Disk;
+use tokio::sync::Semaphore;
 
 /// Maximum number of queries that read the files at the same time. Further queries wait.
 pub const READERS_MAX: usize = 2;

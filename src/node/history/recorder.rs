@@ -8,20 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
-use tokio::time::{Instant, sleep};
-
-use crate::clock::{AHEAD_MAX_MS, Clock};
-use crate::disk::Disk;
-use crate::disk_space::DiskSpace;
-use crate::meta::addresses::AddressBook;
-use crate::meta::metadata::MetadataStore;
-use crate::meta::reports::{NodeReports, SILENT_AFTER};
-use crate::meta::view::ClusterView;
-use crate::request_metrics::RequestMetrics;
-use crate::shards::Shards;
-use crate::stall;
-use crate::wal::Wal;
+use nodenomad_machine::clock::{AHEAD_MAX_MS, Clock};
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::id::{MigrationId, NodeId};
 use nodenomad_model::load_history::NODE_RESOLUTIONS;
 use nodenomad_model::map::Node;
@@ -29,9 +17,20 @@ use nodenomad_model::system::SystemKey;
 use nodenomad_model::timeline::{AlertTracker, MetadataRecords, Problem, events_between};
 use nodenomad_model::wire::{Attribution, MigrationRecord, NodeRecord};
 use nodenomad_net::exec::{Exec, Queue};
+use nodenomad_replication::shards::Shards;
+use nodenomad_wal::Wal;
+use prost::Message;
+use tokio::time::{Instant, sleep};
 
 use super::files::{HistoryWriter, Update};
 use super::sampler::{NodeReading, ShardSampler};
+use crate::disk_space::DiskSpace;
+use crate::meta::addresses::AddressBook;
+use crate::meta::metadata::MetadataStore;
+use crate::meta::reports::{NodeReports, SILENT_AFTER};
+use crate::meta::view::ClusterView;
+use crate::request_metrics::RequestMetrics;
+use crate::stall;
 
 /// Maximum number of updates waiting to be written. Further updates are dropped.
 pub const QUEUE_MAX: usize = 256;

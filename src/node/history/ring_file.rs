@@ -17,9 +17,8 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nodenomad_machine::disk::{Disk, DiskFile};
 use prost::Message;
-
-use crate::disk::{Disk, DiskFile};
 
 const CHECKSUM_BYTES: usize = 4;
 const HEADER_BYTES: usize = CHECKSUM_BYTES + 8 + 2;

@@ -5,16 +5,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::time::Instant;
-
-use crate::replica::Replica;
-use crate::request_metrics::RequestMetrics;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::latency;
 use nodenomad_model::load_history::SHARD_RESOLUTIONS;
 use nodenomad_model::timeline::leader_event;
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
 use nodenomad_net::wire::NodeStatus;
+use nodenomad_replication::replica::Replica;
+use tokio::time::Instant;
+
+use crate::request_metrics::RequestMetrics;
 
 /// The failures that count as errors. The others are redirects, or mistakes of the caller.
 const ERRORS: [&str; 5] = ["busy", "timeout", "unknown", "internal", "full"];

@@ -1,16 +1,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::files::{self, EVENTS_MAX, FREE_MIN_BYTES, HistoryWriter, Update};
-use super::*;
-use crate::disk::EntryMetadata;
-use crate::disk::sim::SimDisk;
+use nodenomad_machine::disk::EntryMetadata;
+use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::load_history::{NODE_RESOLUTIONS, POINTS_MAX, SPAN_MAX_MS};
 use nodenomad_model::timeline::{AlertTracker, Problem, leader_event};
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::EventQuery;
+
+use super::files::{self, EVENTS_MAX, FREE_MIN_BYTES, HistoryWriter, Update};
+use super::*;
 
 const DAY_MS: u64 = 86_400_000;
 const START_MS: u64 = 20_000 * DAY_MS;

@@ -22,8 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-
-use crate::member::{MembershipStore, Seed};
+use nodenomad_machine::member::{MembershipStore, Seed};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::locality::Locality;
 use nodenomad_model::map::{NodeState, ShardMap};

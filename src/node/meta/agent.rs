@@ -22,23 +22,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
-
-use crate::disk::is_out_of_space;
-use crate::handshake::NodeHandshake;
-use crate::member::MembershipStore;
-use crate::replica::ReplicaError;
-use crate::shards::Shards;
+use nodenomad_machine::disk::is_out_of_space;
+use nodenomad_machine::member::MembershipStore;
 use nodenomad_model::backup::Holds;
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Role, ShardMap};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::JobPhase;
+use nodenomad_replication::replica::ReplicaError;
+use nodenomad_replication::shards::Shards;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use super::addresses::AddressBook;
 use super::view::{ClusterMetadata, ClusterView};
+use crate::handshake::NodeHandshake;
 
 /// Interval between checks for damaged replicas.
 const DAMAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -16,11 +16,7 @@
 //! - The initial shards cover all user keys without gaps or overlaps: guarded by
 //!   `cluster::node::interrupted_bootstrap_resumes`, and in `initial_ranges`.
 
-use prost::Message;
-
-use crate::member::{Bootstrap, Member};
-use crate::replica::{InitializeError, ReplicaError};
-use crate::shards::Shards;
+use nodenomad_machine::member::{Bootstrap, Member};
 use nodenomad_model::evaluate::OPERATIONS_MAX;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
@@ -31,6 +27,9 @@ use nodenomad_model::wire::{
     VersionRecord,
 };
 use nodenomad_net::rng::Rng;
+use nodenomad_replication::replica::{InitializeError, ReplicaError};
+use nodenomad_replication::shards::Shards;
+use prost::Message;
 
 use super::metadata::{MetaError, MetadataBatch, MetadataStore};
 

@@ -20,13 +20,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use prost::Message;
-use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
-use tokio::time::{sleep, timeout};
-
-use crate::disk::Disk;
-use crate::member::{read_file, write_file};
-use crate::member_call::call_member;
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::member::{read_file, write_file};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Identity;
@@ -34,9 +29,13 @@ use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, Connection, Peer, Transport};
 use nodenomad_net::wire::{Endorsement, Endorsements};
+use prost::Message;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use tokio::time::{sleep, timeout};
 
 use super::addresses::AddressBook;
 use super::trusted_keys::{applies, is_key_of};
+use crate::member_call::call_member;
 
 const FILE: &str = "endorsements";
 /// The pause between rounds while an endorsement is missing, and the timeout of each call.

@@ -37,9 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::clock::Clock;
+use nodenomad_machine::clock::Clock;
 use nodenomad_model::access::directory::{CredentialOwner, key_record};
 use nodenomad_model::id::{NodeId, ReplicaId};
 use nodenomad_model::label;
@@ -56,6 +54,7 @@ use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{self, Address, Class, ConnectError, Transport};
 use nodenomad_net::wire::{JoinReply, JoinRequest};
+use prost::Message;
 
 use super::authority;
 use super::metadata::{MetaError, MetadataBatch, MetadataStore};

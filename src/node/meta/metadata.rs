@@ -6,11 +6,6 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::replica::{Replica, WriteError};
-use crate::shards::Shards;
-use crate::store::StoreError;
 use nodenomad_model::fence::Fences;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::shard_record;
@@ -26,6 +21,10 @@ use nodenomad_model::wire::{
 use nodenomad_net::compile_once;
 use nodenomad_net::containment::OnPanic;
 use nodenomad_net::fault::{Bug, planted};
+use nodenomad_replication::replica::{Replica, WriteError};
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::StoreError;
+use prost::Message;
 
 /// Maximum size of one listing of records, in bytes.
 const LIST_MAX_BYTES: usize = 8 << 20;

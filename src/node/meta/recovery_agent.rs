@@ -9,15 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::watch;
-use tokio::time::timeout;
-
-use crate::disk_space::{DiskSpace, ReserveAccess};
-use crate::replica::{Replica, ReplicaParts, directory, newest_timestamp};
-use crate::shards::Shards;
-use crate::store::{DurableState, FILE_NAME, write_recovered_file};
-use crate::wal::{GroupId, LogPoint};
 use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
@@ -30,9 +21,17 @@ use nodenomad_net::error_chain::one_line;
 use nodenomad_net::wire::{
     Integrity, RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery,
 };
+use nodenomad_replication::replica::{Replica, ReplicaParts, directory, newest_timestamp};
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::{DurableState, FILE_NAME, write_recovered_file};
+use nodenomad_wal::{GroupId, LogPoint};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::survivor::SurvivingReplica;
 use super::view::ClusterView;
+use crate::disk_space::{DiskSpace, ReserveAccess};
 
 /// How long a call waits for its task, or for a leader to confirm its quorum.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(400);

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::disk_space::DiskSpace;
-use crate::replica::{Replica, ReplicaError};
-use crate::shards::Shards;
 use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::ShardMap;
+use nodenomad_replication::replica::{Replica, ReplicaError};
+use nodenomad_replication::shards::Shards;
 
 use super::view::ClusterView;
+use crate::disk_space::DiskSpace;
 
 /// Delay before retrying after a failure to create a replica.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

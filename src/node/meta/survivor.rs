@@ -5,17 +5,18 @@
 
 use std::sync::Arc;
 
-use crate::replica::{ReplicaParts, directory};
-use crate::salvage::{ClosedReplica, SalvageError};
-use crate::store::StoreError;
-use crate::store::salvage::{Combination, SalvagedStore};
-use crate::wal::{GroupId, WalError};
 use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::recovery::missing_ranges;
 use nodenomad_model::row::Version;
 use nodenomad_model::wire::LogId;
+use nodenomad_replication::replica::{ReplicaParts, directory};
+use nodenomad_store::StoreError;
+use nodenomad_store::salvage::{Combination, SalvagedStore};
+use nodenomad_wal::{GroupId, WalError};
+
+use crate::salvage::{ClosedReplica, SalvageError};
 
 /// The readable contents of a replica.
 pub struct SurvivingReplica {

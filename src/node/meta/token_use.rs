@@ -13,14 +13,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use crate::clock::Clock;
+use nodenomad_machine::clock::Clock;
 use nodenomad_model::access::directory::key_id;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord};
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::ExpiringToken;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::view::ClusterView;
 

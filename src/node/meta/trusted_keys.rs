@@ -18,17 +18,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use ring::signature::Ed25519KeyPair;
-use tokio::sync::watch;
-
-use crate::clock::Clock;
+use nodenomad_machine::clock::Clock;
 use nodenomad_model::access::Directory;
 use nodenomad_model::access::directory::CredentialOwner;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_net::identity::KnownKeys;
 use nodenomad_net::wire::Endorsement;
+use parking_lot::Mutex;
+use ring::signature::Ed25519KeyPair;
+use tokio::sync::watch;
 
 use super::view::{ClusterMetadata, ClusterView};
 

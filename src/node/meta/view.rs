@@ -21,12 +21,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
-use tokio::sync::watch;
-
-use crate::replica::Replica;
-use crate::shards::Shards;
-use crate::store::{RecentChanges, ScanOptions, StoreError};
 use nodenomad_model::access::Directory;
 use nodenomad_model::backup::{Backups, UndoHold};
 use nodenomad_model::class::Classes;
@@ -46,7 +40,12 @@ use nodenomad_model::wire::FormationRecord;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::ShardRecovery;
+use nodenomad_replication::replica::Replica;
+use nodenomad_replication::shards::Shards;
 use nodenomad_schema::Schemas;
+use nodenomad_store::{RecentChanges, ScanOptions, StoreError};
+use prost::Message;
+use tokio::sync::watch;
 
 /// Interval between checks for a local replica of the meta shard, while there is none.
 const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -7,7 +7,7 @@ use nodenomad_model::time::Timestamp;
 use super::metric::MetricKind::{Counter, Gauge, Histogram};
 use super::metric::{Metric, labeled, unlabeled};
 
-/// The values that [`crate::raft::group::Group::sleep_state_name`] returns.
+/// The values that [`nodenomad_replication::raft::group::Group::sleep_state_name`] returns.
 const SLEEP_STATES: [&str; 5] = ["awake", "quiet", "asleep", "parked", "rousing"];
 
 pub(super) const METRICS: &[Metric] = &[

@@ -4,15 +4,15 @@ use std::fmt::{self, Display};
 use std::ops::Deref;
 use std::sync::Arc;
 
+use nodenomad_machine::histogram::Histogram;
+use nodenomad_machine::process::{ResourceUsage, usage};
+use nodenomad_replication::replica::Replica;
+use nodenomad_store::StoreStats;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
 use super::MetricSources;
-use crate::histogram::Histogram;
-use crate::process::{ResourceUsage, usage};
-use crate::replica::Replica;
-use crate::store::StoreStats;
 
 /// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

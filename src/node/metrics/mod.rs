@@ -1,6 +1,6 @@
 //! # Prometheus metrics
 //!
-//! Each component of a node counts events in its own plain structs, such as [`crate::wal::WalMetrics`]. An
+//! Each component of a node counts events in its own plain structs, such as [`nodenomad_wal::WalMetrics`]. An
 //! event costs one atomic addition, or two for a histogram, with no lock and no lookup by name. This module
 //! only defines each metric's name, its meaning and how to read it, as one row of [`all`].
 //! `docs/reference/metrics.md` is generated from the same rows.
@@ -53,24 +53,22 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_machine::clock::Clock;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rpc::ServeCounts;
+use nodenomad_net::transport::TransportCounts;
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::RunOptions;
+use nodenomad_wal::Wal;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
-use nodenomad_net::exec::Exec;
-use nodenomad_net::rpc::ServeCounts;
-use nodenomad_net::transport::TransportCounts;
-
-use super::clock::Clock;
 use super::flusher::FlushMetrics;
 use super::meta::view::ClusterView;
 use super::serve::NodeRequestHandler;
-use super::shards::Shards;
-use super::store::RunOptions;
-use super::wal::Wal;
-
 use metric::Scrape;
 pub use metric::{Metric, MetricKind};
 

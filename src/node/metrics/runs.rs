@@ -1,8 +1,9 @@
 //! Metrics of sorted runs: their files, cache, compactions and scrubbing.
 
+use nodenomad_store::RunStats;
+
 use super::metric::MetricKind::{Counter, Gauge};
 use super::metric::{Metric, Scrape, unlabeled};
-use crate::store::RunStats;
 
 pub(super) const METRICS: &[Metric] = &[
     unlabeled(

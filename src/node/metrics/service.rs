@@ -1,9 +1,10 @@
 //! Metrics of the requests that a node serves or rejects.
 
+use nodenomad_machine::process::udp_drops;
+use nodenomad_net::transport::Class;
+
 use super::metric::MetricKind::{Counter, Gauge, Histogram};
 use super::metric::{Metric, labeled, unlabeled};
-use crate::process::udp_drops;
-use nodenomad_net::transport::Class;
 
 pub(super) const METRICS: &[Metric] = &[
     labeled(

@@ -6,13 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::clock::AHEAD_MAX_MS;
+use nodenomad_machine::clock::AHEAD_MAX_MS;
 use nodenomad_model::fitness::{Defect, MOVE_INTERVAL, NodeHealth};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::{Fitness, RecentMove, SlowDisk};
+use tokio::time::Instant;
 
 use super::NodeHeartbeats;
 use super::address::AddressState;

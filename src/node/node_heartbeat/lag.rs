@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::replica::Replica;
 use nodenomad_model::id::NodeId;
+use nodenomad_replication::replica::Replica;
 
 const LAGGING_AFTER: Duration = Duration::from_secs(5);
 

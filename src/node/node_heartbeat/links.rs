@@ -14,15 +14,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::shards::REPLICAS_MAX;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::progress::{self, PacketLoss, Verdict};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::peers::LastFailure;
 use nodenomad_net::transport::ConnectError;
 use nodenomad_net::wire::{Fitness, LinkEvidence, NodeHeartbeatReply};
+use nodenomad_replication::shards::REPLICAS_MAX;
+use tokio::time::Instant;
 
 use super::{HEARTBEAT_INTERVAL, RESPONSE_TIMEOUT, SILENT_AFTER};
 

@@ -17,17 +17,6 @@
 //! Such a user may not see the definition, but a bulk operation must know what its keys are.
 
 use bytes::Bytes;
-use prost::Message;
-
-use super::NodeRequestHandler;
-use super::failures::{forbidden, invalid};
-use super::reads::{PAGE_MAX_BYTES, PAGE_MAX_ROWS};
-use crate::change_feed::ChangeFeedServer;
-use crate::meta::controller::data_jobs::may_read;
-use crate::meta::controller::schemas::is_visible;
-use crate::meta::view::ClusterMetadata;
-use crate::replica::{PageRequest, ReadError, ReadRequest};
-use crate::store::Projection;
 use nodenomad_model::access::{Directory, Rule, Verb};
 use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::{DataJob, grants};
@@ -40,6 +29,17 @@ use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord, FenceRecord, Owner, SchemaRecord};
 use nodenomad_net::wire::{CatalogReply, CatalogRequest, CatalogRow, Consistency, Failure, ViewRecord};
+use nodenomad_replication::replica::{PageRequest, ReadError, ReadRequest};
+use nodenomad_store::Projection;
+use prost::Message;
+
+use super::NodeRequestHandler;
+use super::failures::{forbidden, invalid};
+use super::reads::{PAGE_MAX_BYTES, PAGE_MAX_ROWS};
+use crate::change_feed::ChangeFeedServer;
+use crate::meta::controller::data_jobs::may_read;
+use crate::meta::controller::schemas::is_visible;
+use crate::meta::view::ClusterMetadata;
 
 /// The system keys that hold definitions, in key order.
 const DEFINITIONS: &[&str] = &["_/classes/", "_/fence", "_/schema/", "_/views/"];

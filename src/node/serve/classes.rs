@@ -5,8 +5,6 @@
 //! times. [`crate::class_activity`] has the sizes and the renewal queue.
 
 use futures_util::FutureExt;
-
-use crate::replica::{ReadRequest, Replica};
 use nodenomad_model::class::{Evict, PrefixClass, Storage, unmeasured_allowance};
 use nodenomad_model::key::Key;
 use nodenomad_model::map::ShardMap;
@@ -14,6 +12,7 @@ use nodenomad_model::reason;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::wire::{Operation, Put, condition, operation};
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, GetReply, request};
+use nodenomad_replication::replica::{ReadRequest, Replica};
 
 use super::NodeRequestHandler;
 use super::failures::failure;

@@ -7,14 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use prost::Message;
-use tokio::time::Instant;
-use tracing::Instrument;
-
-use crate::audit::AuditCaller;
-use crate::meta::controller::admin::AdminCaller;
-use crate::replica::Replica;
-use crate::request_metrics::operation;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::Policy;
@@ -23,7 +15,11 @@ use nodenomad_model::wire::{NodeRecord, ShardRecord, outcome};
 use nodenomad_net::future::boxed;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestContext, reply, request};
+use nodenomad_replication::replica::Replica;
 use nodenomad_replication::stages::{self, Timeline};
+use prost::Message;
+use tokio::time::Instant;
+use tracing::Instrument;
 
 use super::NodeRequestHandler;
 use super::admission::caller_of;
@@ -33,6 +29,9 @@ use super::failures::{HandlerResult, damage_failure, failure, invalid, not_leade
 use super::pending_reply::PendingReply;
 use super::range_move_wait::is_redirect;
 use super::request_limiter::SMALL_RESPONSE_BYTES;
+use crate::audit::AuditCaller;
+use crate::meta::controller::admin::AdminCaller;
+use crate::request_metrics::operation;
 
 /// Upper bound on a request's timeout, whatever the client specifies.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);

@@ -1,21 +1,21 @@
 //! Maps internal errors to the failures that clients receive. A failure tells the client whether anything
 //! changed and where to retry.
 
-use crate::authentication::AuthError;
-use crate::meta::controller::admin::AdminError;
-use crate::meta::metadata::MetaError;
-use crate::raft::group::{ConfirmError, ProposeError};
-use crate::replica::{ReadError, WriteError};
-use crate::store::StoreError;
-use crate::txn::CommitError;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::reason;
 use nodenomad_model::time::ClockTooFarAhead;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::wire::{Failure, FailureCode, reply};
+use nodenomad_replication::raft::group::{ConfirmError, ProposeError};
+use nodenomad_replication::replica::{ReadError, WriteError};
+use nodenomad_store::StoreError;
 
 use super::NodeRequestHandler;
+use crate::authentication::AuthError;
+use crate::meta::controller::admin::AdminError;
+use crate::meta::metadata::MetaError;
+use crate::txn::CommitError;
 
 /// A timestamp up to this many milliseconds ahead is treated as a temporary failure, not as an invalid
 /// request. Either it will soon be in the past, or the nodes were paused for that long and their clocks have

@@ -6,11 +6,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message;
-use tokio::time::Instant;
-
-use crate::replica::{PageRequest, ReadError, Replica};
-use crate::tier_change::{self, Progress};
 use nodenomad_memory_table::REPLY_MAX_BYTES;
 use nodenomad_model::class::Storage;
 use nodenomad_model::evaluate::{OPERATIONS_MAX, WriteError};
@@ -26,9 +21,13 @@ use nodenomad_net::wire::{
     self, Failure, FailureCode, MemoryReply, MemoryRequest, MemoryVerdict, TableOffer, TierReply,
     TierRequest, reply,
 };
+use nodenomad_replication::replica::{PageRequest, ReadError, Replica};
+use prost::Message;
+use tokio::time::Instant;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid, value_too_large};
+use crate::tier_change::{self, Progress};
 
 /// Maximum encoded size of one request, in bytes. It is the same as for a write to the disk tier.
 const REQUEST_MAX_BYTES: usize = 17 << 20;

@@ -76,9 +76,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, ready};
-use prost::Message;
-use tokio::sync::{Semaphore, watch};
-
+use nodenomad_machine::clock::{Clock, TimeReport};
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::can_stop::Intent;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Replica, Role};
@@ -92,12 +91,14 @@ use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
     FailureCode, JoinReply, NodeHeartbeat, NodeHeartbeatReply, NodeStatus, Report, ReportReply,
 };
+use nodenomad_replication::shards::Shards;
+use nodenomad_store::MemoryBudget;
+use prost::Message;
+use tokio::sync::{Semaphore, watch};
 
 use super::audit::{AuditCaller, AuditLog, AuditOutcome};
 use super::authentication::Authenticator;
-use super::clock::{Clock, TimeReport};
 use super::copies::refuse_copy;
-use super::disk::Disk;
 use super::disk_space::DiskSpace;
 use super::failover::Failover;
 use super::formation::agent::FormationAgent;
@@ -115,9 +116,7 @@ use super::pubsub::PubSub;
 use super::recent_clients::RecentClients;
 use super::relay::Relays;
 use super::request_metrics::{RequestMetrics, code_name};
-use super::shards::Shards;
 use super::slow_log::SlowLog;
-use super::store::MemoryBudget;
 use super::txn::TxnCoordinator;
 use request_limiter::RequestLimiter;
 
@@ -253,7 +252,7 @@ impl NodeRequestHandler {
             kind::LOGIN => encode(&boxed(|| self.login(from, body)).await),
             kind::APPEND => boxed(|| self.append(Some(body))).await,
             kind::COMPRESSED_APPEND => {
-                boxed(|| self.append(crate::raft::compression::decompress(&body))).await
+                boxed(|| self.append(nodenomad_replication::raft::compression::decompress(&body))).await
             }
             kind::BALLOT => encode(&boxed(|| self.vote_request(body)).await),
             kind::LEADER_TRANSFER => encode(&boxed(|| self.leader_transfer(body)).await),

@@ -3,24 +3,23 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
-use prost::Message;
-use tokio::time::Instant;
-
-use crate::raft::group::{AppendError, ConfirmError};
-use crate::raft::snapshot;
-use crate::raft::state_machine::{SnapshotMeta, SnapshotSource};
-use crate::raft::types::{
-    decode_entry, log_id_from_wire, log_id_to_wire, stored_membership, vote_from_wire, vote_to_wire,
-};
-use crate::replica::{Replica, VOTE_CHECK_MAX_BYTES};
-use crate::shards::CHILD_WAIT_TIMEOUT;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::rpc::FrameStream;
 use nodenomad_net::wire::{self, LinkReply, LinkRequest, PeerFailure, PeerFailureCode};
+use nodenomad_replication::raft::group::{AppendError, ConfirmError};
+use nodenomad_replication::raft::snapshot;
+use nodenomad_replication::raft::state_machine::{SnapshotMeta, SnapshotSource};
+use nodenomad_replication::raft::types::{
+    decode_entry, log_id_from_wire, log_id_to_wire, stored_membership, vote_from_wire, vote_to_wire,
+};
+use nodenomad_replication::replica::{Replica, VOTE_CHECK_MAX_BYTES};
+use nodenomad_replication::shards::CHILD_WAIT_TIMEOUT;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use prost::Message;
+use tokio::time::Instant;
 
 use super::NodeRequestHandler;
 
@@ -84,7 +83,7 @@ impl NodeRequestHandler {
     async fn try_append(
         &self,
         message: Option<wire::Append>,
-    ) -> Result<AppendEntriesResponse<crate::raft::types::Types>, Refused> {
+    ) -> Result<AppendEntriesResponse<nodenomad_replication::raft::types::Types>, Refused> {
         let message = message.ok_or_else(|| self.malformed("cannot be decoded"))?;
         let replica = self.wait_for_replica(message.shard, message.replica).await?;
         // The sender's clock is at or above every timestamp that it sends.

@@ -12,13 +12,12 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
-
-use crate::replica::Replica;
-use crate::shards::CHILD_WAIT_TIMEOUT;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::{Refusal, outcome};
 use nodenomad_net::wire::{Failure, FailureCode, reply};
+use nodenomad_replication::replica::Replica;
+use nodenomad_replication::shards::CHILD_WAIT_TIMEOUT;
+use tokio::time::timeout;
 
 use super::NodeRequestHandler;
 

@@ -7,9 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep_until};
-
-use crate::replica::{PageRequest, ReadError, ReadRequest, Replica};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason::HOLDS_COLLECTION;
 use nodenomad_model::row::{RowKind, Version, is_fixed_expiry};
@@ -20,8 +17,10 @@ use nodenomad_model::wire::Span;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_net::future::boxed;
 use nodenomad_net::wire::{self, Failure, FailureCode, reply, request};
+use nodenomad_replication::replica::{PageRequest, ReadError, ReadRequest, Replica};
 use nodenomad_schema::index::described_rows;
 use nodenomad_store::{Projection, ScanPage};
+use tokio::time::{Instant, sleep_until};
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, forbidden, invalid};

@@ -19,10 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::time::Instant;
-
-use crate::replica::{ReadError, Replica};
-use crate::store::{ScanOptions, ScanPage};
 use nodenomad_model::class::{Classes, Storage};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason;
@@ -31,6 +27,9 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{self, Consistency, Failure, reply};
 use nodenomad_query::{EvalError, OBSERVE, PageBuilder, Program};
+use nodenomad_replication::replica::{ReadError, Replica};
+use nodenomad_store::{ScanOptions, ScanPage};
+use tokio::time::Instant;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, forbidden, invalid};

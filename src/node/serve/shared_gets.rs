@@ -19,15 +19,14 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep_until, timeout_at};
-
-use crate::raft::group::Wake;
-use crate::replica::{ConfirmedReads, Replica};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{Failure, Get, GetReply};
+use nodenomad_replication::raft::group::Wake;
+use nodenomad_replication::replica::{ConfirmedReads, Replica};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::NodeRequestHandler;
 use super::failures::invalid;

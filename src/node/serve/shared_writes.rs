@@ -19,10 +19,6 @@ use std::pin::pin;
 
 use futures_util::stream::{self, FuturesOrdered};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
-use tokio::time::{Instant, timeout_at};
-
-use crate::disk_space::may_grow;
-use crate::replica::{Replica, WriteError};
 use nodenomad_model::shared_write::{SHARED_WRITES_MAX, is_shareable};
 use nodenomad_model::wire::{Outcome, Refusal, Write, outcome};
 use nodenomad_net::compile_once;
@@ -30,11 +26,14 @@ use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, request};
 use nodenomad_replication::gate::Slot;
+use nodenomad_replication::replica::{Replica, WriteError};
+use tokio::time::{Instant, timeout_at};
 
 use super::NodeRequestHandler;
 use super::admission::caller_of;
 use super::client_request::ClientCall;
 use super::failures::{failure, invalid, not_leader};
+use crate::disk_space::may_grow;
 
 impl NodeRequestHandler {
     /// Returns one outcome per write, which is empty or a refusal if the write was skipped. An error applies to all writes.

@@ -7,10 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use prost::Message;
-use tokio::time::Instant;
-
-use crate::replica::{ReadError, ReadRequest, Replica, WriteError};
 use nodenomad_model::evaluate::{LockHolder, check_operations};
 use nodenomad_model::key::Key;
 use nodenomad_model::layers;
@@ -25,6 +21,9 @@ use nodenomad_net::wire::{
     CommitRequest, Failure, FailureCode, OutcomeRequest, ReadTimestampReply, ReadTimestampRequest,
     TxnStatusRequest, reply,
 };
+use nodenomad_replication::replica::{ReadError, ReadRequest, Replica, WriteError};
+use prost::Message;
+use tokio::time::Instant;
 
 use super::NodeRequestHandler;
 use super::failures::{

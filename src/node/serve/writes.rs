@@ -210,9 +210,10 @@ impl NodeRequestHandler {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::wal::WalOptions;
     use nodenomad_net::rpc::FRAME_MAX_BYTES;
+    use nodenomad_wal::WalOptions;
+
+    use super::*;
 
     #[test]
     fn the_largest_write_fits_the_log_and_the_wire() {

@@ -4,16 +4,16 @@ use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::Disk;
-use crate::enrollment::Initialised;
-use crate::http::ProbeServer;
-use crate::member::{read_file, write_file};
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::member::{read_file, write_file};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::{PeerProtocols, QuicTransport, Security};
 use nodenomad_net::transport::{Peer, Transport};
 
 use super::data_dir::NodeFile;
 use super::{ServerOptions, StartError};
+use crate::enrollment::Initialised;
+use crate::http::ProbeServer;
 
 /// The file with the local address of the HTTP port. Unlike `node.json`, it is written as soon as that port is open.
 pub const HTTP_ADDRESS_FILE: &str = "http-address";

@@ -15,14 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
-
-use crate::disk::Disk;
-use crate::enrollment::save_identity;
-use crate::meta::authority;
-use crate::meta::metadata::MetaError;
-use crate::running::Node;
-use crate::serve::NodeRequestHandler;
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{Identity, IdentityError, Trust, Validity, key_hash};
@@ -30,6 +23,13 @@ use nodenomad_net::renewal::{self, RenewalError};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::{BindError, QuicTransport};
 use nodenomad_net::transport::{Address, Transport};
+use tokio::sync::watch;
+
+use crate::enrollment::save_identity;
+use crate::meta::authority;
+use crate::meta::metadata::MetaError;
+use crate::running::Node;
+use crate::serve::NodeRequestHandler;
 
 /// The maximum interval between checks, because the machine's clock may be adjusted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -23,14 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
-
-use crate::disk::Disk;
-use crate::enrollment::{self, Initialised};
-use crate::member::{Bootstrap, read_file, write_file};
-use crate::meta::join::{self, JoinError};
-use crate::wall_clock::{SystemWallClock, WallClock};
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::member::{Bootstrap, read_file, write_file};
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_model::map::WEIGHT_DEFAULT;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_net::exec::Exec;
@@ -38,9 +33,13 @@ use nodenomad_net::identity::{JoinToken, Secrets};
 use nodenomad_net::transport::quic::{QuicTransport, Security};
 use nodenomad_net::transport::{Address, Peer, Transport};
 use nodenomad_net::wire::JoinRequest;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::lan::{Filter, Lan};
 use super::{InitMode, ReadyInfo, ServerOptions, StartError};
+use crate::enrollment::{self, Initialised};
+use crate::meta::join::{self, JoinError};
 
 const NODE_FILE: &str = "node.json";
 

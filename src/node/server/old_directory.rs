@@ -31,17 +31,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-
-use crate::disk::Disk;
-use crate::enrollment::{self, Initialised};
-use crate::wal;
+use nodenomad_machine::disk::Disk;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::QuicTransport;
 use nodenomad_net::transport::{Address, Transport};
+use nodenomad_wal as wal;
 
 use super::StartError;
 use super::addresses::security;
+use crate::enrollment::{self, Initialised};
 
 /// Returns true if the directory is old. Every start and every new cluster version begin a log segment, so the log shows
 /// that. A directory that cannot be read does not count as old, because the start then reports that error.

@@ -4,23 +4,22 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
-use crate::disk::Disk;
-use crate::enrollment::Initialised;
-use crate::formation::candidate::{self, CandidateDeps, Discovery, FormationError};
-use crate::formation::options::FormationDeps;
-use crate::readiness::Readiness;
-use crate::wall_clock::SystemWallClock;
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::wall_clock::SystemWallClock;
 use nodenomad_model::map::WEIGHT_DEFAULT;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::transport::Transport;
 use nodenomad_net::transport::quic::QuicTransport;
+use tokio::time::{Instant, sleep};
 
 use super::lan::Lan;
 use super::{InitMode, ServerOptions, StartError};
+use crate::enrollment::Initialised;
+use crate::formation::candidate::{self, CandidateDeps, Discovery, FormationError};
+use crate::formation::options::FormationDeps;
+use crate::readiness::Readiness;
 
 /// How long to wait until a closed transport has released its port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);

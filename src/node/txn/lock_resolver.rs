@@ -12,10 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-
-use crate::replica::Replica;
 use nodenomad_model::evaluate::{LockHolder, access_kind, committed_at, part_of};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
@@ -24,6 +20,9 @@ use nodenomad_model::txn::{KeyAccess, LOCK_LIMIT_MS, TxnId, UnresolvedParts, ran
 use nodenomad_model::wire::{self, Outcome, Refusal, Step, outcome, step};
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::{OutcomeState, StepRequest, TxnStatusRequest, step_reply, step_request};
+use nodenomad_replication::replica::Replica;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::TxnCoordinator;
 use super::route::RouteError;

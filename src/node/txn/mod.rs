@@ -22,7 +22,7 @@
 //! - The failure of another node aborts no transaction whose coordinator responds: guarded by
 //!   `cluster::failover::locks_of_a_slow_coordinator_outlast_the_failure_of_another_node`.
 //!
-//! Relies on [`super::replica`] for operations within one shard. This module does not authorize requests.
+//! Relies on [`nodenomad_replication::replica`] for operations within one shard. This module does not authorize requests.
 
 mod parts;
 mod route;
@@ -48,10 +48,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use prost::Message;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
-
+use nodenomad_machine::clock::Clock;
 use nodenomad_model::data_job::is_job_key;
 use nodenomad_model::evaluate::{self, LockHolder, from_row, to_row};
 use nodenomad_model::id::{NodeId, ShardId};
@@ -67,16 +64,17 @@ use nodenomad_net::wire::{
     Consistency, Get, LeaderTime, OutcomeReply, OutcomeState, PeerFailure, PeerFailureCode, ReadOptions,
     StepGetReply, StepReply, StepRequest, TxnStatusRequest, step_reply, step_request,
 };
+use nodenomad_replication::raft::group::{ConfirmError, ProposeError};
+use nodenomad_replication::replica::{ReadError, ReadRequest, Replica, WriteError};
+use nodenomad_replication::shards::Shards;
+use prost::Message;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
-use super::clock::Clock;
 use super::disk_space::DiskSpace;
 use super::failover::Failover;
 use super::meta::view::ClusterView;
-use super::raft::group::{ConfirmError, ProposeError};
 use super::relay::Relays;
-use super::replica::{ReadError, ReadRequest, Replica, WriteError};
-use super::shards::Shards;
-
 use heartbeat::Heartbeats;
 use lock_resolver::LockStatus;
 use route::RouteError;

@@ -61,11 +61,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
-use tokio::time::Instant;
-
-use crate::replica::Replica;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{Shard, ShardMap};
@@ -75,6 +70,10 @@ use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::{
     MembershipView, ShardVoters, StepReply, StepRequest, Voters, step_reply, step_request,
 };
+use nodenomad_replication::replica::Replica;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::TxnCoordinator;
 

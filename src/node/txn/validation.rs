@@ -24,9 +24,6 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use tokio::time::Instant;
-
-use crate::replica::{ReadError, Replica};
 use nodenomad_model::key::{Key, KeyError, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TxnId, range_of};
@@ -34,6 +31,8 @@ use nodenomad_model::wire::{
     self, Outcome, ReadSetEntry, Refusal, Step, Transaction, outcome, read_set_entry, step,
 };
 use nodenomad_net::wire::PeerFailureCode;
+use nodenomad_replication::replica::{ReadError, Replica};
+use tokio::time::Instant;
 
 use super::error::CommitError;
 use super::lock_resolver::LockStatus;

@@ -21,10 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use tokio::time::{Instant, sleep, timeout};
-
-use super::{CONCURRENT_WRITES, RETRY, apply_all, if_unchanged};
-use crate::context::{Context, request_failed};
 use nodenomad_client::forward::WriteOutcome;
 use nodenomad_model::class::{
     Evict, EvictionPlan, PrefixClass, UsageSampler, eviction_plan, unmeasured_allowance,
@@ -36,9 +32,13 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Delete, operation};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::replica::Replica;
-use nodenomad_node::store::ScanOptions;
 use nodenomad_node::worker::{Scope, Step, Task, Worker, WorkerError};
+use nodenomad_replication::replica::Replica;
+use nodenomad_store::ScanOptions;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CONCURRENT_WRITES, RETRY, apply_all, if_unchanged};
+use crate::context::{Context, request_failed};
 
 /// Interval between checks for changes of a shard.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::humanize;
+use nodenomad_view::humanize;
 
 use super::App;
 

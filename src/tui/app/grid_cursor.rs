@@ -1,7 +1,8 @@
 //! The selected cell of the grid. Until the user moves it, it follows the hottest shard and that shard's leader.
 
+use nodenomad_view::view_model::NodeRow;
+
 use crate::list::Cursor;
-use crate::view_model::NodeRow;
 
 #[derive(Default)]
 pub struct GridCursor {

@@ -1,15 +1,15 @@
 //! Filtering, sorting and selection of the rows in the monitor's lists.
 
-use ratatui::layout::{Position, Rect};
-
-use crate::columns::{Column, MIGRATIONS, NODES, SHARDS, compare_migrations, compare_nodes, compare_shards};
-use crate::grid::column_at;
-use crate::list::{Cursor, Sorting, first_visible_row};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_view::activity::Activity;
+use nodenomad_view::view_model::{NodeRow, ShardRow};
+use ratatui::layout::{Position, Rect};
 
-use super::{App, GridCursor, NodeRow, Screen, ShardRow};
+use super::{App, GridCursor, Screen};
+use crate::columns::{Column, MIGRATIONS, NODES, SHARDS, compare_migrations, compare_nodes, compare_shards};
+use crate::grid::column_at;
+use crate::list::{Cursor, Sorting, first_visible_row};
 
 impl App {
     /// The shards to display. The ring and the grid show them in key order.

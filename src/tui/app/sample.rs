@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::view_model::ViewModel;
 use nodenomad_client::StatusDetails;
 use nodenomad_model::wire::TimelineEvent;
 use nodenomad_net::wire::{MapReply, MonitorReply};
+use nodenomad_view::view_model::ViewModel;
 
 pub struct Sample {
     pub map: Arc<MapReply>,

@@ -1,6 +1,12 @@
 //! The charts screen: request rates and latencies over time, with the events that may explain changes in
 //! them.
 
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::latency::FINE;
+use nodenomad_net::wire::{Event, EventKind};
+use nodenomad_view::history::{CURRENT_WINDOW_MS, TimeSlot};
+use nodenomad_view::humanize;
+use nodenomad_view::view_model::ViewModel;
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::Line;
@@ -8,14 +14,8 @@ use ratatui::text::Line;
 use super::{muted, plain, styled};
 use crate::app::App;
 use crate::graph::{self, Scale, Series};
-use crate::history::{CURRENT_WINDOW_MS, TimeSlot};
-use crate::humanize;
 use crate::theme::{STRONG, Severity, SeverityStyle};
-use crate::view_model::ViewModel;
 use crate::widgets::{LineWriter, bar, pane, sparkline};
-use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_model::latency::FINE;
-use nodenomad_net::wire::{Event, EventKind};
 
 /// A chart with fewer lines than this is drawn as a sparkline.
 const CHART_LINES: u16 = 5;

@@ -6,17 +6,17 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use nodenomad_model::id::NodeId;
+use nodenomad_view::escape;
+use nodenomad_view::humanize::{short_duration, short_ms};
+use nodenomad_view::links::{LinkMatrix, LinkState, LinkView};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::text::{Line, Span};
 
 use super::{muted, plain, state, styled};
-use crate::escape;
-use crate::humanize::{short_duration, short_ms};
 use crate::theme::{STRONG, Severity};
 use crate::widgets::{LineWriter, pane};
-use nodenomad_model::id::NodeId;
-use nodenomad_view::links::{LinkMatrix, LinkState, LinkView};
 
 const TITLE: &str = "Links: round trip in ms, or lost heartbeats";
 /// The widths of a row's name and of a cell.

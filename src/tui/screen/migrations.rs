@@ -1,6 +1,10 @@
 //! The activity screen: migrations, splits, merges, jobs and alerts. Below the list are details of the selected row,
 //! and events.
 
+use nodenomad_view::activity::{Activity, Progress};
+use nodenomad_view::humanize;
+use nodenomad_view::migration::{MigrationView, stages};
+use nodenomad_view::view_model::ViewModel;
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::{Line, Span};
@@ -9,12 +13,8 @@ use super::{charts, muted, plain, split, state, styled};
 use crate::app::App;
 use crate::columns::MIGRATIONS;
 use crate::grid;
-use crate::humanize;
-use crate::migration::{MigrationView, stages};
 use crate::theme::{STRONG, Severity, SeverityStyle};
-use crate::view_model::ViewModel;
 use crate::widgets::{LineWriter, bar, pane};
-use nodenomad_view::activity::{Activity, Progress};
 
 /// Width of a progress bar when there is enough space, in cells.
 const BAR_CELLS: usize = 12;

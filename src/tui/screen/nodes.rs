@@ -1,5 +1,8 @@
 //! The nodes screen: each node's resource usage and replicas. Below the list are the links between nodes.
 
+use nodenomad_model::id::NodeId;
+use nodenomad_view::humanize;
+use nodenomad_view::view_model::{NodeRow, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::text::Span;
@@ -8,10 +11,7 @@ use super::{cpu_gauge, links, plain, split, state};
 use crate::app::App;
 use crate::columns::NODES;
 use crate::grid;
-use crate::humanize;
-use crate::view_model::{NodeRow, ViewModel};
 use crate::widgets::bar;
-use nodenomad_model::id::NodeId;
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let (list, below) = split(app, area);

@@ -1,23 +1,23 @@
 //! The overview screen: health, request rates, latencies, migrations, data jobs and nodes.
 
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::job::migration::Stage;
+use nodenomad_model::latency::FINE;
+use nodenomad_model::state::{MigrationState, NodeCondition};
+use nodenomad_model::wording::counted;
+use nodenomad_view::history::CURRENT_WINDOW_MS;
+use nodenomad_view::humanize;
+use nodenomad_view::jobs::JobView;
+use nodenomad_view::migration::MigrationView;
+use nodenomad_view::view_model::{NodeRow, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::Line;
 
 use super::{charts, cpu_gauge, muted, plain, styled};
 use crate::app::App;
-use crate::history::CURRENT_WINDOW_MS;
-use crate::humanize;
-use crate::migration::MigrationView;
 use crate::theme::{STRONG, Severity, SeverityStyle};
-use crate::view_model::{NodeRow, ViewModel};
 use crate::widgets::{LineWriter, bar, pane, sparkline};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::job::migration::Stage;
-use nodenomad_model::latency::FINE;
-use nodenomad_model::state::{MigrationState, NodeCondition};
-use nodenomad_model::wording::counted;
-use nodenomad_view::jobs::JobView;
 
 /// Minimum size for the full layout.
 const WIDTH_FULL: u16 = 76;

@@ -2,6 +2,9 @@
 
 use std::ops::Range;
 
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_view::humanize;
+use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Style;
@@ -11,12 +14,9 @@ use super::overview::{hottest_text, migration_line};
 use super::shards::replica_list;
 use super::{cpu_style, muted, plain, state, styled};
 use crate::app::App;
-use crate::humanize;
 use crate::list::first_visible_row;
 use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
-use crate::view_model::{NodeRow, ShardRow, ViewModel};
 use crate::widgets::{LineWriter, bar, fitted, pane};
-use nodenomad_model::id::{NodeId, ShardId};
 
 const ID_WIDTH: usize = 8;
 const RANGE_WIDTH: Range<usize> = 12..36;

@@ -7,6 +7,12 @@
 use std::cmp::Reverse;
 use std::f64::consts::TAU;
 
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::ring::Ring;
+use nodenomad_model::state::NodeCondition;
+use nodenomad_model::wording::counted;
+use nodenomad_view::humanize;
+use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};
@@ -18,15 +24,9 @@ use ratatui::widgets::canvas::{Canvas, Circle};
 use super::shards::replica_list;
 use super::{muted, plain, styled};
 use crate::app::App;
-use crate::humanize;
 use crate::list::first_visible_row;
 use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
-use crate::view_model::{NodeRow, ShardRow, ViewModel};
 use crate::widgets::{LineWriter, pane, sparkline};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::ring::Ring;
-use nodenomad_model::state::NodeCondition;
-use nodenomad_model::wording::counted;
 
 /// Minimum size for drawing the ring.
 const RING_MIN_LINES: u16 = 11;

@@ -1,5 +1,12 @@
 //! The shards screen: a list that can be sorted and filtered, with details of the selected shard below it.
 
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::state::ReplicaState;
+use nodenomad_model::wording::counted;
+use nodenomad_view::cluster::ReplicaView;
+use nodenomad_view::humanize;
+use nodenomad_view::links::{LinkState, LinkView};
+use nodenomad_view::view_model::{ShardRow, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::text::{Line, Span};
@@ -8,15 +15,8 @@ use super::{muted, plain, split, state, styled};
 use crate::app::App;
 use crate::columns::SHARDS;
 use crate::grid;
-use crate::humanize;
 use crate::theme::{STRONG, Severity, SeverityStyle};
-use crate::view::ReplicaView;
-use crate::view_model::{ShardRow, ViewModel};
 use crate::widgets::{LineWriter, pane};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::state::ReplicaState;
-use nodenomad_model::wording::counted;
-use nodenomad_view::links::{LinkState, LinkView};
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let (list, detail) = split(app, area);

@@ -1,9 +1,10 @@
 //! Tests of the health messages, on the sample clusters.
 
+use nodenomad_net::wire::WorkerStatus;
+use nodenomad_view::view_model::ViewModel;
+
 use super::fixtures::{self, healthy};
 use crate::theme::Severity;
-use crate::view_model::ViewModel;
-use nodenomad_net::wire::WorkerStatus;
 
 fn texts(model: &ViewModel) -> Vec<(Severity, String)> {
     model.messages.iter().map(|message| (message.state, message.text.clone())).collect()

@@ -13,13 +13,13 @@ use nodenomad_backup::log::write::LogWriter;
 use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob, RestoreOptions};
+use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::backup::LOG_KEEP_MIN_MS;
 use nodenomad_model::class::{Class, Classes, PrefixClass};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::wire::backup_request;
-use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_simulation::machine::EXEC;
 
 use super::*;

@@ -13,23 +13,22 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use nodenomad_client::Client;
+use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::map::ShardMap;
 use nodenomad_net::identity::{Secrets, key_hash};
 use nodenomad_net::transport::{Peer, Transport};
-use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_node::formation::candidate::{self, CandidateDeps};
 use nodenomad_node::formation::keyring::{Keyring, SecretFile};
 use nodenomad_node::formation::options::{FormationDeps, FormationOptions};
 use nodenomad_node::formation::registry::Registry;
 use nodenomad_node::readiness::Readiness;
 use nodenomad_node::running::{Node, NodeDeps};
+use nodenomad_simulation::World;
+use nodenomad_simulation::machine::{EXEC, Machine};
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
-
-use nodenomad_simulation::World;
-use nodenomad_simulation::machine::{EXEC, Machine};
 
 pub const A: usize = 0;
 pub const B: usize = 1;

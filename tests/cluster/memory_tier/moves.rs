@@ -8,7 +8,7 @@ use nodenomad_client::{Client, RangeQuery};
 use nodenomad_net::fault::{Armed, Point, arm, disarm};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{LeadSet, NodeRequest, NodeRequestKind};
-use nodenomad_node::replica::TABLE_COPY_TIME;
+use nodenomad_replication::replica::TABLE_COPY_TIME;
 use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::time::sleep;
 

@@ -16,7 +16,7 @@ use nodenomad_net::fault::{Armed, Bug, arm, disarm};
 use nodenomad_net::wire::{
     MemoryReply, MemoryRequest, MemoryVerdict, Request, RequestContext, reply, request,
 };
-use nodenomad_node::replica::{Handover, Replica};
+use nodenomad_replication::replica::{Handover, Replica};
 use nodenomad_simulation::{World, run};
 
 use super::{LIMIT, await_followers, discard, fill, key, merge_at, shard_of, split_at, start, value_of};

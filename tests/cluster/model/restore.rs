@@ -13,11 +13,11 @@ use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob};
 use nodenomad_backup::rows::PartRows;
+use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::row::RowKind;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
-use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_simulation::machine::EXEC;
 
 use super::{LETTERS, Run, text};

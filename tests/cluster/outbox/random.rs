@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use nodenomad_client::ErrorOutcome;
 use nodenomad_model::key::KeyRange;
-use nodenomad_node::store::ScanOptions;
 use nodenomad_outbox::lane_file;
+use nodenomad_store::ScanOptions;
 
 use super::*;
 

@@ -11,7 +11,7 @@ use nodenomad_cmd::serve::interfaces;
 use nodenomad_net::identity::{Identity, pem};
 use nodenomad_net::tls;
 use nodenomad_redis::import::resp_client::{RespClient, RespValue};
-use nodenomad_redis::request::UNAUTHENTICATED_ARGS_MAX;
+use nodenomad_resp::request::UNAUTHENTICATED_ARGS_MAX;
 
 use super::{RespConnection, TIMEOUT, free_port};
 use crate::support::Cluster;

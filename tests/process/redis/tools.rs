@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use nodenomad_machine::process::{memory_bytes, raise_open_file_limit};
 use nodenomad_model::memory::Budgets;
-use nodenomad_node::process::memory_bytes;
-use nodenomad_node::process::raise_open_file_limit;
 
 use super::{RedisServer, RespConnection, TIMEOUT, start_gateway};
 use crate::support::stalls::repeat_if_stalled;

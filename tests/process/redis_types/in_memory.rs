@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use nodenomad_model::collection::Sizes;
 use nodenomad_redis::collections::view::{AttemptError, MemoryView};
 use nodenomad_redis::collections::{self, CommandContext};
-use nodenomad_redis::reply::{Protocol, Reply};
+use nodenomad_resp::reply::{Protocol, Reply};
 
 use super::Executor;
 use super::value::Value;

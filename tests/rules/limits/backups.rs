@@ -3,7 +3,7 @@
 use nodenomad_backup::{create, export, history_restore, location};
 use nodenomad_model::{backup, retention};
 use nodenomad_node::meta::controller::backups;
-use nodenomad_node::store;
+use nodenomad_store as store;
 
 use super::{NO_TEST, Row, bytes, duration, ms};
 

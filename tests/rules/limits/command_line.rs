@@ -1,9 +1,9 @@
 //! Limits on the input of the command line.
 
-use nodenomad_client::{TRIES_MAX, TRIES_WITHIN};
+use nodenomad_client::{TRIES_MAX, TRIES_WITHIN, private_file};
 use nodenomad_cmd::cluster::context_file;
 use nodenomad_cmd::input::{cells, detect, lines, secret_input, unlock_keys};
-use nodenomad_cmd::{backup, bench, console, private_file, txn, up};
+use nodenomad_cmd::{backup, bench, console, txn, up};
 use nodenomad_model::script;
 
 use super::{NO_TEST, Row, bytes, duration};

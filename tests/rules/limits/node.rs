@@ -1,8 +1,12 @@
 //! Limits on the queues and timeouts of a node.
 
-use nodenomad_node::raft::group::QUORUM_TIMEOUT;
+use nodenomad_machine::clock;
 use nodenomad_node::serve::{self, request_limiter};
-use nodenomad_node::{clock, failover, replica, stall, store, txn, wal};
+use nodenomad_node::{failover, stall, txn};
+use nodenomad_replication::raft::group::QUORUM_TIMEOUT;
+use nodenomad_replication::replica;
+use nodenomad_store as store;
+use nodenomad_wal as wal;
 
 use super::{BACKLOG_FILE, NO_TEST, Row, bytes, duration, ms, private_constant};
 

@@ -5,13 +5,15 @@ use nodenomad_gateway::keyspace_events::publisher;
 use nodenomad_gateway::{OPERATION_TIMEOUT, mailbox, memory, tls};
 use nodenomad_model::memory::{BYTES_PER_CONNECTION, GATEWAY_CONNECTIONS_MAX};
 use nodenomad_node::pubsub;
+use nodenomad_redis as redis;
 use nodenomad_redis::collections::{arguments, range_removal, reply_budget, streams};
 use nodenomad_redis::commands::{keyspace, scan};
 use nodenomad_redis::connection::multi;
 use nodenomad_redis::connection::{monitors, slow_log, tracking_table};
+use nodenomad_redis::memory_usage;
 use nodenomad_redis::txn::{escalation, forwarding, remote_waiters, round};
 use nodenomad_redis::values::{budget, lcs};
-use nodenomad_redis::{self as redis, memory_usage, request};
+use nodenomad_resp::request;
 
 use super::{NO_TEST, Row, bytes, duration};
 

@@ -1,9 +1,10 @@
 //! Limits of admission control and of a node's diagnostics.
 
+use nodenomad_machine::profiler;
 use nodenomad_model::admission::{
     CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_RESERVE, LIGHT_WAITING_MAX, WAITING_MAX,
 };
-use nodenomad_node::{profiler, serve, slow_log};
+use nodenomad_node::{serve, slow_log};
 
 use super::{NO_TEST, Row, duration};
 

@@ -4,8 +4,9 @@ use nodenomad_model::capacity;
 use nodenomad_model::job::merge;
 use nodenomad_model::recovery;
 use nodenomad_model::sizing;
-use nodenomad_node::raft::snapshot;
-use nodenomad_node::{request_origins, shards};
+use nodenomad_node::request_origins;
+use nodenomad_replication::raft::snapshot;
+use nodenomad_replication::shards;
 
 use super::{NO_TEST, Row, bytes, ms, private_constant};
 

@@ -17,13 +17,13 @@ use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::rows::PartRows;
 use nodenomad_client::StoredRow;
+use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::backup::{Backups, INTERVAL_MIN_MS, LOG_KEEP_MIN_MS};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{BackupLog, BackupSchedule};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::wire::backup_request::Body;
-use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_simulation::World;
 use nodenomad_simulation::machine::EXEC;
 

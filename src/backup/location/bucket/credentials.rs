@@ -6,8 +6,8 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use nodenomad_node::disk::Disk;
-use nodenomad_node::disk::overlay::OverlayDisk;
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::overlay::OverlayDisk;
 
 /// The maximum size of the credentials file.
 const FILE_MAX_BYTES: u64 = 1 << 20;

@@ -2,11 +2,12 @@
 //!
 //! Text that a spreadsheet would run as a formula gets an apostrophe, which the import removes again.
 
+use nodenomad_graph::Element;
+use nodenomad_view::escape;
+
 use super::property::{PropertyType, PropertyTypes, properties_of};
 use crate::output::failure::Failure;
 use crate::output::spreadsheet::text_cell;
-use nodenomad_graph::Element;
-use nodenomad_tui::escape;
 
 const STRUCTURE: [&str; 7] = [":ID", ":LABEL", ":START_ID", ":TYPE", ":END_ID", ":RANK", ":EXPIRES_AT_MS"];
 

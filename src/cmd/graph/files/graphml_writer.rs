@@ -9,12 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nodenomad_graph::Element;
+use nodenomad_view::escape;
 use serde_json::Value as Json;
 
 use super::property::{PropertyType, PropertyTypes, TypesByName, is_xml_char, properties_of};
 use crate::output::failure::Failure;
-use nodenomad_graph::Element;
-use nodenomad_tui::escape;
 
 const START: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <graphml xmlns="http://graphml.graphdrawing.org/xmlns" xmlns:nomad="urn:nodenomad:graph">

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nodenomad_graph::{Element, Properties, parse_json};
+use nodenomad_view::escape;
 use serde_json::{Number, Value as Json};
 
 use crate::output::failure::Failure;
-use nodenomad_graph::{Element, Properties, parse_json};
-use nodenomad_tui::escape;
 
 /// The maximum number of different property names in a CSV or GraphML export.
 pub const PROPERTY_NAMES_MAX: usize = 10_000;

@@ -112,7 +112,7 @@ async fn clean_failure_of_single_operation_keeps_its_exit_code() {
 
 #[test]
 fn range_output_is_imported_with_its_expiry() {
-    let row = nodenomad_tui::escape::JsonRow::new(b"/a", b"\xff", Timestamp(7 << 50), Some(10_000));
+    let row = nodenomad_view::escape::JsonRow::new(b"/a", b"\xff", Timestamp(7 << 50), Some(10_000));
     let change = parse(&serde_json::to_vec(&row).unwrap()).unwrap().unwrap();
     let put = |ttl_ms| BatchOperation::Put {
         key: "/a".into(),

@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use nodenomad_model::glob;
+use nodenomad_resp::number::{format_double, parse_integer, parse_score};
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::view::CommandError;
 use crate::command_table::Command;
 use crate::error_replies::{INVALID_CURSOR, NEGATIVE_TIMEOUT, NOT_A_FLOAT, NOT_AN_INTEGER, SYNTAX};
-use crate::number::{format_double, parse_integer, parse_score};
-use crate::reply::Reply;
-use nodenomad_model::glob;
 
 /// The maximum number of elements in a random sample with replacement.
 pub const SAMPLE_MAX: u64 = 1 << 20;

@@ -1,19 +1,19 @@
 //! The hash commands with a `FIELDS` clause: those that set, clear and report the expiry times of fields, and `HGETEX`,
 //! `HSETEX` and `HGETDEL`. As in Redis 8, options can precede or follow the clause.
 
+use Command::*;
 use bytes::Bytes;
+use nodenomad_model::cluster_time::PendingStep;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::dict::Hash;
+use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{echoed, integer_arg, is_keyword};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry};
 use crate::error_replies::wrong_arity;
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use Command::*;
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
 
 /// The replies for one field.
 const NO_FIELD: i64 = -2;

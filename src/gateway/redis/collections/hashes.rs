@@ -1,6 +1,11 @@
 //! Hash commands.
 
 use bytes::Bytes;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::dict::Hash;
+use nodenomad_model::collection::rng::Rng;
+use nodenomad_resp::number::{add_decimals, parse_integer};
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{
     Sample, ScanOptions, check_sample_bytes, empty_scan, integer_arg, parse_cursor,
@@ -9,11 +14,6 @@ use crate::collections::reply_budget::PARTIAL_REPLY_BYTES;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::error_replies::{NOT_A_FLOAT, OVERFLOW, wrong_arity};
-use crate::number::{add_decimals, parse_integer};
-use crate::reply::Reply;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::rng::Rng;
 
 /// Executes a hash command.
 pub fn run(

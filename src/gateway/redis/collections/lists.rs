@@ -1,6 +1,9 @@
 //! List commands.
 
 use bytes::Bytes;
+use nodenomad_model::collection::list::List;
+use nodenomad_model::collection::{Collection, End};
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{
     count_option, counted_keys, index_range, integer_arg, integer_at_least, is_keyword, pop_count,
@@ -11,9 +14,6 @@ use crate::collections::reply_budget::ReplyBudget;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::error_replies::{NO_SUCH_KEY, wrong_arity};
-use crate::reply::Reply;
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::{Collection, End};
 
 /// `LREM` itself examines at most this many items, and (below) bytes. It defers a longer search.
 const SEARCH_ITEMS_MAX: u64 = 4096;

@@ -20,14 +20,14 @@ pub mod store_option;
 
 use std::sync::LazyLock;
 
+use Command::*;
 use bytes::Bytes;
+use nodenomad_model::cluster_time::PendingStep;
+use nodenomad_model::collection::rng::Rng;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::view::{AttemptError, KeyView, attempt};
 use crate::command_table::{ALL, Command, CommandEntry, CommandIndex, KeyAccess, NONE, ONE, TWO, entry};
-use crate::reply::Reply;
-use Command::*;
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::collection::rng::Rng;
 
 /// The collection commands, sorted by name.
 pub const TABLE: &[CommandEntry] = &[

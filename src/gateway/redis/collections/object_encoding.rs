@@ -4,16 +4,16 @@
 //! In Redis the encoding also depends on the value's history. Here it depends only on the current value.
 
 use bytes::Bytes;
-
-use crate::collections::arguments::{is_keyword, unknown_subcommand};
-use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
-use crate::error_replies::wrong_arity;
-use crate::number::parse_integer;
-use crate::reply::Reply;
 use nodenomad_model::collection::Kind;
 use nodenomad_model::collection::dict::{Hash, Set};
 use nodenomad_model::collection::list::List;
 use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
+
+use crate::collections::arguments::{is_keyword, unknown_subcommand};
+use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
+use crate::error_replies::wrong_arity;
 
 /// The longest string that Redis stores as `embstr`.
 const EMBEDDED_BYTES: usize = 44;

@@ -84,11 +84,11 @@ impl ReplyBudget {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use nodenomad_resp::reply::Reply;
 
     use super::*;
     use crate::collections::view::{AttemptError, KeyView, MemoryView};
     use crate::collections::{CommandContext, find, run};
-    use crate::reply::Reply;
 
     /// A part ends with the fourth value, and a whole reply holds 15.
     const VALUE_BYTES: usize = PARTIAL_REPLY_BYTES as usize / 4;

@@ -3,6 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::dict;
+use nodenomad_model::collection::rng::Rng;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{
     Sample, ScanOptions, check_sample_bytes, empty_scan, integer_at_least, is_keyword, parse_cursor,
@@ -11,10 +15,6 @@ use crate::collections::arguments::{
 use crate::collections::sorted_sets::combine::{Source, count_common};
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::command_table::Command;
-use crate::reply::Reply;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::dict;
-use nodenomad_model::collection::rng::Rng;
 
 /// Executes a set command.
 pub fn run(

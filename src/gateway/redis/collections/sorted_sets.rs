@@ -4,6 +4,10 @@ pub mod ranges;
 pub mod combine;
 
 use bytes::Bytes;
+use nodenomad_model::collection::rng::Rng;
+use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::collection::{Collection, End};
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{
     Sample, ScanOptions, check_sample_bytes, count_option, counted_keys, empty_scan, float_arg, is_keyword,
@@ -12,10 +16,6 @@ use crate::collections::arguments::{
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::error_replies::wrong_arity;
-use crate::reply::Reply;
-use nodenomad_model::collection::rng::Rng;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::{Collection, End};
 
 const NAN_SCORE: &str = "ERR resulting score is not a number (NaN)";
 

@@ -9,15 +9,15 @@ pub mod claim;
 mod info;
 
 use bytes::Bytes;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{echoed, integer_arg, is_keyword, syntax_error};
 use crate::collections::range_removal::{DeferredRemoval, Removal};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry};
 use crate::error_replies::{NO_SUCH_KEY, wrong_arity};
-use crate::reply::Reply;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::stream::{Id, Stream};
 use trim::TrimOptions;
 
 const INVALID_ID: &str = "ERR Invalid stream ID specified as stream command argument";

@@ -9,11 +9,11 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use nodenomad_model::collection::{self, Changes, Collection, Kind, PageNumber, Pages, Sizes};
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::range_removal::{DeferredRemoval, IMMEDIATE_MAX};
 use crate::error_replies::WRONG_TYPE;
-use crate::reply::Reply;
-use nodenomad_model::collection::{self, Changes, Collection, Kind, PageNumber, Pages, Sizes};
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

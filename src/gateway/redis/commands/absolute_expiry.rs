@@ -3,15 +3,15 @@
 //! A command turns an expiry time in the past into a deletion, so the node that commits it cannot notice the mistake.
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_model::cluster_time::{PendingStep, check_expiry};
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{integer_arg, is_keyword};
 use crate::collections::hash_expiry::{ExpiryChange, FieldOptions};
 use crate::command_table::Command;
 use crate::commands::keyspace::Keyspace;
-use crate::reply::Reply;
 use crate::values::dump;
-use nodenomad_client::Error;
-use nodenomad_model::cluster_time::{PendingStep, check_expiry};
 
 /// Returns the error reply if the command has such a time.
 pub async fn refusal(

@@ -4,14 +4,6 @@
 //! [`ACCEPTED`]. A status reply would be unsafe, because client libraries return it as the command's result.
 
 use bytes::Bytes;
-
-use crate::cluster_errors::to_error_reply;
-use crate::command_table::Command;
-use crate::commands::memory_tier::{PARTLY_EXECUTED, increment_of};
-use crate::commands::strings::{Expiry, SetCondition, SetOptions, expire_time};
-use crate::error_replies::WRONG_TYPE;
-use crate::number::parse_integer;
-use crate::reply::Reply;
 use nodenomad_client::WriteState;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Database;
@@ -19,6 +11,14 @@ use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
     AcceptResult, AcceptState, AvailableWrite, DeadLetterReason, Elements, FieldIncrement,
 };
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
+
+use crate::cluster_errors::to_error_reply;
+use crate::command_table::Command;
+use crate::commands::memory_tier::{PARTLY_EXECUTED, increment_of};
+use crate::commands::strings::{Expiry, SetCondition, SetOptions, expire_time};
+use crate::error_replies::WRONG_TYPE;
 
 /// The reply to a write that is durable in an outbox. Client libraries do not retry an error with this code.
 pub const ACCEPTED: &str = "ACCEPTED the write is stored but not committed yet; do not repeat it";

@@ -5,7 +5,11 @@
 
 use std::time::Duration;
 
+use Command::*;
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_model::collection::Kind;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections;
 use crate::collections::arguments::{is_keyword, timeout_ms};
@@ -13,10 +17,6 @@ use crate::collections::streams::read_group::{self, GroupQuery};
 use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions, NONE, TWO, entry};
 use crate::commands::keyspace::Keyspace;
 use crate::error_replies::NEGATIVE_TIMEOUT;
-use crate::reply::Reply;
-use Command::*;
-use nodenomad_client::Error;
-use nodenomad_model::collection::Kind;
 
 /// Every argument except the last is a key.
 const ALL_BUT_LAST: KeyPositions = KeyPositions(1, -2, 1);

@@ -7,6 +7,9 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use nodenomad_gateway::CommandKind;
+use nodenomad_model::glob;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections;
 use crate::collections::arguments::{is_keyword, script_keys};
@@ -14,9 +17,6 @@ use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
 use crate::commands::catalog::{all, find};
 use crate::commands::syntax::{Argument, arity, parse};
 use crate::error_replies::SYNTAX;
-use crate::reply::Reply;
-use nodenomad_gateway::CommandKind;
-use nodenomad_model::glob;
 
 /// A line of `commands.txt`.
 struct CommandDoc {

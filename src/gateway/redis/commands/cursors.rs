@@ -18,15 +18,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-
-use crate::error_replies::INVALID_CURSOR;
-use crate::peer_query::{PeerQuery, Unreachable};
-use crate::reply::Reply;
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::rng::Rng;
+use nodenomad_resp::reply::Reply;
+use parking_lot::Mutex;
+
+use crate::error_replies::INVALID_CURSOR;
+use crate::peer_query::{PeerQuery, Unreachable};
 
 /// The maximum number of stored cursors. The oldest is evicted first.
 pub const CURSORS_MAX: usize = 16_384;

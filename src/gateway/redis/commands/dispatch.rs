@@ -1,6 +1,8 @@
 //! Dispatches one command on keys within a transaction. A blocking command is tried once.
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections;
 use crate::collections::arguments::is_keyword;
@@ -11,9 +13,7 @@ use crate::commands::command_docs::help;
 use crate::commands::keyspace::Keyspace;
 use crate::commands::keyspace::removals::removed_from;
 use crate::commands::{absolute_expiry, keys, scan_in_transaction, strings};
-use crate::reply::Reply;
 use crate::values;
-use nodenomad_client::Error;
 
 /// Executes a command. Returns `None` if it does not access keys.
 ///

@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::{Cas, Client, Error, Expected, FoundRow, PutOptions, ReadOptions};
+use nodenomad_gateway::memory::Reservation;
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use crate::command_table::Command;
 use crate::commands::permissions::storage_key;
 use crate::commands::strings::{Expiry, SetCondition, SetOptions};
 use crate::error_replies::WRONG_TYPE;
 use crate::memory_usage::{ReadLimit, WRITE_COPIES};
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_client::{Cas, Client, Error, Expected, FoundRow, PutOptions, ReadOptions};
-use nodenomad_gateway::memory::Reservation;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::row::RowKind;
 
 /// Whether [`run`] may execute the command as a write.
 pub fn is_write(command: Command, args: &[Bytes]) -> bool {

@@ -3,13 +3,14 @@
 //! A flush is not atomic: other clients see the keys disappear gradually, and their concurrent writes may survive. It
 //! skips the rows of graphs and views.
 
-use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
-use crate::reply::Reply;
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::memory::Reservation;
 use nodenomad_model::access::Permissions;
 use nodenomad_model::bulk::{self, Catalog, Operation, Request};
 use nodenomad_model::key::KeyRange;
+use nodenomad_resp::reply::Reply;
+
+use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 
 /// A flush waits for its own deletes whenever they may take this much memory.
 const PENDING_DELETES_MAX_BYTES: usize = 16 << 20;

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use crate::command_table::Command;
 use crate::commands::keyspace::{Keyspace, StoredValue};
@@ -10,9 +13,6 @@ use crate::commands::permissions::{RESERVED_KEY, storage_key};
 use crate::commands::strings::invalid_time;
 use crate::commands::unnamed_keys::Destination;
 use crate::error_replies::{NO_SUCH_KEY, NOT_AN_INTEGER};
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_client::Error;
 
 /// Executes a generic key command. Returns `None` for any other command.
 pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Result<Option<Reply>, Error> {

@@ -33,6 +33,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
+use nodenomad_client::{
+    Cause, Client, Error, FoundRow, ReadOptions, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn, Value,
+};
+use nodenomad_gateway::Caller;
+use nodenomad_gateway::page_gc::DeadGeneration;
+use nodenomad_model::cluster_time::PendingStep;
+use nodenomad_model::collection::{Kind, PageNumber, field_expiry, may_have_pages};
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::rng::Rng;
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -45,20 +57,7 @@ use crate::commands::page_cache::{HeadVersion, PageCache, PageWrites};
 use crate::commands::permissions::storage_key;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, TxnMemory};
 use crate::notifications::journal::Journal;
-use crate::reply::Reply;
 use crate::values;
-use nodenomad_client::{
-    Cause, Client, Error, FoundRow, ReadOptions, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn, Value,
-};
-use nodenomad_gateway::Caller;
-use nodenomad_gateway::page_gc::DeadGeneration;
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::collection::{Kind, PageNumber, field_expiry, may_have_pages};
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::rng::Rng;
-
 use expiring_fields::NamedFields;
 use savepoint::Savepoint;
 pub use staging::STAGING_TIMEOUT;

@@ -7,6 +7,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Client, Error, FoundRow, MemoryOutcome};
+use nodenomad_gateway::memory::Reservation;
+use nodenomad_gateway::{Host, OPERATION_TIMEOUT};
+use nodenomad_model::key::{Database, VALUE_MAX_BYTES};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::wire::{self, Operation, condition, operation::Change};
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_errors::to_error_reply;
@@ -14,14 +22,6 @@ use crate::command_table::Command;
 use crate::commands::dispatch;
 use crate::commands::keyspace::{Keyspace, StoredValue};
 use crate::commands::strings::{Expiry, SetCondition, SetOptions, expire_time};
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_client::{Cause, Client, Error, FoundRow, MemoryOutcome};
-use nodenomad_gateway::memory::Reservation;
-use nodenomad_gateway::{Host, OPERATION_TIMEOUT};
-use nodenomad_model::key::{Database, VALUE_MAX_BYTES};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::{self, Operation, condition, operation::Change};
 
 /// The longest random delay after a conditional write has failed.
 const BACKOFF_MAX_MS: u64 = 16;

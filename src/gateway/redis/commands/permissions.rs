@@ -6,16 +6,16 @@
 //! ([`read_purpose`]).
 
 use bytes::Bytes;
+use nodenomad_gateway::{Caller, ReadPurpose, RequiredPermission};
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::{Database, Key};
+use nodenomad_resp::reply::Reply;
 
 use crate::collections;
 use crate::collections::arguments::{is_keyword, is_zadd_increment};
 use crate::collections::store_option;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::unnamed_keys;
-use crate::reply::Reply;
-use nodenomad_gateway::{Caller, ReadPurpose, RequiredPermission};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Database, Key};
 
 pub const RESERVED_KEY: &str = "ERR keys that start with `_/` are reserved in database 0";
 

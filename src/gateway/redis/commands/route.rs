@@ -4,16 +4,16 @@
 //! pipeline. Safety does not depend on it: a shard refuses what its tier or its fence does not allow.
 
 use bytes::Bytes;
+use nodenomad_model::class::{Classes, Storage, Writes};
+use nodenomad_model::key::Database;
+use nodenomad_model::tier;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections;
 use crate::command_table::{Command, CommandEntry};
 use crate::commands::available;
 use crate::commands::permissions::storage_key;
-use crate::reply::Reply;
 use crate::values;
-use nodenomad_model::class::{Classes, Storage, Writes};
-use nodenomad_model::key::Database;
-use nodenomad_model::tier;
 
 /// Where a command runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

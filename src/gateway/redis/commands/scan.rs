@@ -7,14 +7,6 @@ use bytes::Bytes;
 use futures_util::future::ready;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
-
-use crate::RedisGateway;
-use crate::collections::arguments::{ScanOptions, parse_cursor};
-use crate::command_table::Command;
-use crate::commands::cursors::Remaining;
-use crate::commands::random_key;
-use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
-use crate::reply::Reply;
 use nodenomad_client::{Client, Error, ListedKey, RangeQuery};
 use nodenomad_gateway::Caller;
 use nodenomad_gateway::memory::Reservation;
@@ -22,6 +14,14 @@ use nodenomad_model::collection::Kind;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_net::rng::Rng;
+use nodenomad_resp::reply::Reply;
+
+use crate::RedisGateway;
+use crate::collections::arguments::{ScanOptions, parse_cursor};
+use crate::command_table::Command;
+use crate::commands::cursors::Remaining;
+use crate::commands::random_key;
+use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 
 pub use crate::commands::cursors::{CURSORS_MAX, CURSORS_MAX_BYTES, Cursors};
 

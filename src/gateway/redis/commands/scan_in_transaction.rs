@@ -2,16 +2,16 @@
 //! its own writes, but no keys in the memory tier, which has no snapshots.
 
 use bytes::Bytes;
+use nodenomad_client::{Error, ListedKey};
+use nodenomad_model::glob;
+use nodenomad_model::key::KeyRange;
+use nodenomad_resp::reply::Reply;
 
 use crate::command_table::Command;
 use crate::commands::keyspace::Keyspace;
 use crate::commands::random_key;
 use crate::commands::scan::{self, ScanArgs};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
-use crate::reply::Reply;
-use nodenomad_client::{Error, ListedKey};
-use nodenomad_model::glob;
-use nodenomad_model::key::KeyRange;
 
 /// The number of keys that `KEYS` and `DBSIZE` list at a time.
 const PAGE_KEYS: u64 = 1024;

@@ -1,16 +1,16 @@
 //! String commands, and the parsing of their expiry options.
 
 use bytes::{Bytes, BytesMut};
+use nodenomad_client::Error;
+use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_resp::number::{add_decimals, parse_integer, parse_score};
+use nodenomad_resp::reply::Reply;
 
 use crate::command_table::Command;
 use crate::commands::keyspace::{Keyspace, StoredValue};
 use crate::error_replies::{
     NOT_A_FLOAT, NOT_AN_INTEGER, OVERFLOW, SYNTAX, TOO_LONG, WRONG_TYPE, wrong_arity,
 };
-use crate::number::{add_decimals, parse_integer, parse_score};
-use crate::reply::Reply;
-use nodenomad_client::Error;
-use nodenomad_model::key::VALUE_MAX_BYTES;
 
 /// When a key expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

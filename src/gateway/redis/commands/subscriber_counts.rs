@@ -1,12 +1,12 @@
 //! The `PUBSUB` command, which reports the subscriptions of the whole cluster to connections and to scripts.
 
 use bytes::Bytes;
+use nodenomad_gateway::channels::{shard_channel, shard_channel_name};
+use nodenomad_gateway::{Caller, Denied};
+use nodenomad_resp::reply::Reply;
 
 use crate::commands::command_docs::help;
 use crate::commands::permissions::no_permission;
-use crate::reply::Reply;
-use nodenomad_gateway::channels::{shard_channel, shard_channel_name};
-use nodenomad_gateway::{Caller, Denied};
 
 /// `PUBSUB CHANNELS [pattern]`, `NUMSUB [channel ...]`, `NUMPAT`, `SHARDCHANNELS`, `SHARDNUMSUB`.
 pub async fn run(args: &[Bytes], caller: &Caller) -> Reply {

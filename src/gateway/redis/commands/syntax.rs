@@ -3,7 +3,7 @@
 //! The header of `commands.txt` explains the notation. It describes only the arguments, not what a command
 //! does.
 
-use crate::reply::Reply;
+use nodenomad_resp::reply::Reply;
 
 /// One argument of a command, or a group of arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]

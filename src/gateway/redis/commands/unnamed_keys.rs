@@ -4,16 +4,16 @@
 //! They follow from the arguments alone, so they are authorized before the command runs, whatever keys exist.
 
 use bytes::Bytes;
+use nodenomad_model::access::Verb;
+use nodenomad_model::glob;
+use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::is_keyword;
 use crate::command_table::Command;
 use crate::error_replies::{NOT_AN_INTEGER, SYNTAX};
-use crate::number::parse_integer;
-use crate::reply::Reply;
 use crate::values::sort;
-use nodenomad_model::access::Verb;
-use nodenomad_model::glob;
-use nodenomad_model::key::{Database, KeyRange};
 
 /// Where `MOVE` or `COPY` writes.
 pub struct Destination<'a> {

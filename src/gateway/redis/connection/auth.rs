@@ -4,12 +4,12 @@
 //! and other modules check permissions.
 
 use bytes::Bytes;
+use nodenomad_gateway::{AuthError, PresentedSecret};
+use nodenomad_net::identity::user_token::UserToken;
+use nodenomad_resp::reply::{Protocol, Reply};
 
 use crate::connection::session::Session;
 use crate::error_replies::SYNTAX;
-use crate::reply::{Protocol, Reply};
-use nodenomad_gateway::{AuthError, PresentedSecret};
-use nodenomad_net::identity::user_token::UserToken;
 
 /// The user of a password that comes without a name.
 const DEFAULT_USER: &str = "default";

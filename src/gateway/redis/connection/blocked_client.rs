@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_resp::reply::Reply;
 use tokio::time::{Instant, sleep_until};
 
 use crate::cluster_errors::to_error_reply;
@@ -12,12 +14,10 @@ use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::permissions::storage_key;
 use crate::connection::session::Session;
-use crate::reply::Reply;
 use crate::txn::batch::{JobKind, kind_of, may_be_job_specific};
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::round::{BlockedClient, Presence, Round};
 use crate::txn::wait_queue::{Arrival, Claim, NextStep, RoundEnd, WaitMode};
-use nodenomad_client::Error;
 
 /// Why a client stops waiting.
 enum WaitEnd {

@@ -6,6 +6,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_gateway::RequiredPermission;
+use nodenomad_model::access::Verb;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::{Protocol, Reply};
 
 use crate::commands::command_docs::help;
 use crate::connection::connections::{Connection, ConnectionState};
@@ -13,10 +17,6 @@ use crate::connection::session::{ReplyMode, Session};
 use crate::connection::subcommands::wrong_subcommand;
 use crate::connection::unblock::UnblockReason;
 use crate::error_replies::{NOT_AN_INTEGER, SYNTAX};
-use crate::number::parse_integer;
-use crate::reply::{Protocol, Reply};
-use nodenomad_gateway::RequiredPermission;
-use nodenomad_model::access::Verb;
 
 /// The maximum length of a connection name or library name, in bytes.
 pub const NAME_MAX_BYTES: usize = 256;

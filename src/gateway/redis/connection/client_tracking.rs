@@ -7,6 +7,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_gateway::CommandKind;
+use nodenomad_model::class::{Reads, Storage};
+use nodenomad_model::key::{KEY_MAX_BYTES, Key};
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use crate::cluster_errors::to_error_reply;
 use crate::collections;
@@ -20,11 +25,6 @@ use crate::connection::mailbox::Mail;
 use crate::connection::session::{Session, Tracking};
 use crate::connection::tracking_table::PREFIXES_MAX;
 use crate::error_replies::{NOT_AN_INTEGER, SYNTAX};
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_gateway::CommandKind;
-use nodenomad_model::class::{Reads, Storage};
-use nodenomad_model::key::{KEY_MAX_BYTES, Key};
 
 const DISABLE_FIRST: &str =
     "before disabling tracking for this client, and then re-enabling it with a different mode.";

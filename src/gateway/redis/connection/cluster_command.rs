@@ -6,6 +6,13 @@ use bytes::Bytes;
 use futures_util::future::ready;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
+use nodenomad_client::{Client, Error, ListedKey, RangeQuery};
+use nodenomad_gateway::ReadPurpose;
+use nodenomad_model::access::Verb;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::KeyRange;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use crate::cluster_errors::to_error_reply;
 use crate::collections::arguments::echoed;
@@ -14,14 +21,7 @@ use crate::commands::{permissions, scan};
 use crate::connection::session::Session;
 use crate::connection::subcommands::wrong_subcommand;
 use crate::error_replies::NOT_AN_INTEGER;
-use crate::number::parse_integer;
-use crate::reply::Reply;
 use crate::topology::{SLOTS, Topology, cluster_node_id, key_slot};
-use nodenomad_client::{Client, Error, ListedKey, RangeQuery};
-use nodenomad_gateway::ReadPurpose;
-use nodenomad_model::access::Verb;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::KeyRange;
 
 pub const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
 /// After this error, clients retry on this node or another.

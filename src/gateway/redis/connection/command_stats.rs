@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
 
 use crate::command_table::Command;
 use crate::commands::catalog::all;
-use crate::reply::Reply;
 
 /// Bucket `n` counts the latencies of up to 2ⁿ µs. The last bucket also counts all longer ones.
 const BUCKETS: usize = 32;

@@ -6,6 +6,14 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use nodenomad_gateway::keyspace_events::flags::EventFlags;
+use nodenomad_gateway::{OPERATION_TIMEOUT, ReadPurpose, RequiredPermission};
+use nodenomad_model::access::Verb;
+use nodenomad_model::glob;
+use nodenomad_model::key::{Database, VALUE_MAX_BYTES};
+use nodenomad_net::wire::{ConfigSet, admin_request};
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 use tokio::time::timeout;
 
 use crate::cluster_errors::to_error_reply;
@@ -15,14 +23,6 @@ use crate::commands::permissions::deny;
 use crate::connection::session::Session;
 use crate::connection::slow_log::ENTRIES_MAX;
 use crate::connection::subcommands::wrong_subcommand;
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_gateway::keyspace_events::flags::EventFlags;
-use nodenomad_gateway::{OPERATION_TIMEOUT, ReadPurpose, RequiredPermission};
-use nodenomad_model::access::Verb;
-use nodenomad_model::glob;
-use nodenomad_model::key::{Database, VALUE_MAX_BYTES};
-use nodenomad_net::wire::{ConfigSet, admin_request};
 
 /// The cluster setting that holds the bits of `notify-keyspace-events`.
 const EVENTS_SETTING: &str = "redis_keyspace_events";

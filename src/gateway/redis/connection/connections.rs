@@ -10,6 +10,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_gateway::{Caller, Host};
+use nodenomad_model::key::Database;
+use nodenomad_resp::reply::Protocol;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -17,9 +20,6 @@ use tokio::time::Instant;
 use crate::connection::mailbox::Mailbox;
 use crate::connection::peer::Peer;
 use crate::connection::unblock::Unblock;
-use crate::reply::Protocol;
-use nodenomad_gateway::{Caller, Host};
-use nodenomad_model::key::Database;
 
 /// Each node numbers its connections from another multiple of this. A command that names a connection and reaches the
 /// wrong node, as through a load balancer, then finds no connection instead of the wrong one.

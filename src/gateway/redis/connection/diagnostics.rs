@@ -7,6 +7,10 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_gateway::RequiredPermission;
+use nodenomad_model::access::Verb;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use crate::command_table::{Command, CommandEntry};
 use crate::commands::command_docs::help;
@@ -15,10 +19,6 @@ use crate::connection::mail_delivery::may_see_all_commands;
 use crate::connection::session::Session;
 use crate::connection::slow_log::{SlowCommand, abbreviate};
 use crate::connection::subcommands::wrong_subcommand;
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_gateway::RequiredPermission;
-use nodenomad_model::access::Verb;
 
 /// The number of entries that `SLOWLOG GET` returns by default.
 const DEFAULT_ENTRIES: usize = 10;

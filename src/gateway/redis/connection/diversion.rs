@@ -3,6 +3,9 @@
 //! The commands of a batch keep their order, but are not atomic. Commands in a row share one request.
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_gateway::ReadPurpose;
+use nodenomad_resp::reply::Reply;
 
 use crate::cluster_errors::to_error_reply;
 use crate::command_table::{Command, CommandEntry};
@@ -12,10 +15,7 @@ use crate::commands::memory_tier::{self, NativeRun, PARTLY_EXECUTED};
 use crate::commands::permissions::read_purpose;
 use crate::commands::route::Route;
 use crate::connection::session::Session;
-use crate::reply::Reply;
 use crate::txn::batch::may_be_job_specific;
-use nodenomad_client::Error;
-use nodenomad_gateway::ReadPurpose;
 
 impl Session {
     /// Executes one validated command on its route.

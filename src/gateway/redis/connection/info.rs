@@ -8,6 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_gateway::{ReadPurpose, cpu_times, usage};
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::KeyRange;
+use nodenomad_net::rng::Rng;
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -16,11 +21,6 @@ use crate::cluster_errors::to_error_reply;
 use crate::collections::arguments::is_keyword;
 use crate::connection::key_counts;
 use crate::connection::session::Session;
-use crate::reply::Reply;
-use nodenomad_gateway::{ReadPurpose, cpu_times, usage};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::KeyRange;
-use nodenomad_net::rng::Rng;
 
 /// The Redis release whose behavior the supported commands follow.
 pub use nodenomad_resp::REDIS_VERSION;

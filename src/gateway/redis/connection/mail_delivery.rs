@@ -1,15 +1,15 @@
 //! Turns a connection's mail into replies, and withholds what the connection's user is not allowed to read.
 
 use bytes::Bytes;
-
-use crate::connection::connections::{Connection, ConnectionState, Redirect};
-use crate::connection::mailbox::Mail;
-use crate::reply::{Protocol, Reply};
 use nodenomad_gateway::channels::shard_channel_name;
 use nodenomad_gateway::keyspace_events::subscribers::EventSink;
 use nodenomad_gateway::{Caller, Delivery, RequiredPermission};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_resp::reply::{Protocol, Reply};
+
+use crate::connection::connections::{Connection, ConnectionState, Redirect};
+use crate::connection::mailbox::Mail;
 
 /// The channel on which a RESP2 connection receives invalidations.
 const INVALIDATION_CHANNEL: &str = "__redis__:invalidate";

@@ -1,9 +1,9 @@
 //! The out-of-band messages that wait in a connection's mailbox. If it overflows, the connection is closed.
 
-use crate::reply::Reply;
 use nodenomad_gateway::Delivery;
 use nodenomad_gateway::mailbox::MailSize;
 use nodenomad_model::key::Key;
+use nodenomad_resp::reply::Reply;
 
 pub type Mailbox = nodenomad_gateway::mailbox::Mailbox<Mail>;
 

@@ -5,6 +5,11 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use nodenomad_client::{Client, Error, ReadOptions};
+use nodenomad_gateway::ReadPurpose;
+use nodenomad_model::key::Database;
+use nodenomad_model::time::Timestamp;
+use nodenomad_resp::reply::Reply;
 use tokio::task::yield_now;
 
 use crate::cluster_errors::to_error_reply;
@@ -15,13 +20,8 @@ use crate::commands::catalog::find;
 use crate::commands::permissions::storage_key;
 use crate::commands::subscriber_counts;
 use crate::connection::session::Session;
-use crate::reply::Reply;
 use crate::script::changes_libraries;
 use crate::txn::job::{Job, JobOutcome};
-use nodenomad_client::{Client, Error, ReadOptions};
-use nodenomad_gateway::ReadPurpose;
-use nodenomad_model::key::Database;
-use nodenomad_model::time::Timestamp;
 
 /// The maximum number of commands between `MULTI` and `EXEC`.
 pub const QUEUED_MAX: usize = 100_000;

@@ -4,8 +4,7 @@ use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes, BytesMut};
-
-use crate::reply::Sink;
+use nodenomad_resp::reply::Sink;
 
 /// A buffer of this size is not grown further, because growing would copy it.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -73,8 +72,9 @@ impl Buf for OutputBuffer {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_resp::reply::{Protocol, Reply, SHARED_MIN_BYTES};
+
     use super::*;
-    use crate::reply::{Protocol, Reply, SHARED_MIN_BYTES};
 
     #[test]
     fn chunked_output_matches_one_buffer_and_shares_large_strings() {

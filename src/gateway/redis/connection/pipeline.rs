@@ -8,6 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use nodenomad_client::{ClusterMap, Error};
+use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
+use nodenomad_model::key::Database;
+use nodenomad_resp::reply::Reply;
 use tokio::time::Instant;
 
 use crate::cluster_errors::to_error_reply;
@@ -19,15 +23,11 @@ use crate::commands::fast_path;
 use crate::commands::route::Route;
 use crate::commands::unnamed_keys::Destination;
 use crate::connection::session::{Response, Session};
-use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use crate::txn::batch::may_be_job_specific;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::side_effects::SideEffects;
 use crate::txn::strict_reads;
-use nodenomad_client::{ClusterMap, Error};
-use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
-use nodenomad_model::key::Database;
 
 /// The maximum number of commands in one batch, and (below) the maximum size of their arguments.
 pub const BATCH_MAX: usize = 256;

@@ -6,6 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_gateway::channels::{shard_channel, shard_channel_name};
+use nodenomad_gateway::memory::WAIT_MAX;
+use nodenomad_gateway::{Denied, SubscribeError, Subscription};
+use nodenomad_model::access::Verb;
+use nodenomad_resp::reply::{Protocol, Reply};
+use nodenomad_resp::request::ARG_OVERHEAD_BYTES;
 use tokio::time::Instant;
 
 use crate::cluster_errors::to_error_reply;
@@ -16,13 +22,7 @@ use crate::connection::sentinel::is_event_channel;
 use crate::connection::session::{Session, SubscriptionKind};
 use crate::error_replies::oversized_message;
 use crate::memory_usage::WRITE_COPIES;
-use crate::reply::{Protocol, Reply};
-use crate::request::ARG_OVERHEAD_BYTES;
 use crate::txn::commit_order::Ticket;
-use nodenomad_gateway::channels::{shard_channel, shard_channel_name};
-use nodenomad_gateway::memory::WAIT_MAX;
-use nodenomad_gateway::{Denied, SubscribeError, Subscription};
-use nodenomad_model::access::Verb;
 
 /// The next message, if there is a subscription. `None` means that the connection must close.
 pub async fn next_message(

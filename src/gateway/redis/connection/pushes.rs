@@ -11,6 +11,8 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
+use nodenomad_model::key::Key;
+use nodenomad_resp::number::parse_integer;
 use tokio::time::Instant;
 
 use crate::collections;
@@ -18,9 +20,7 @@ use crate::command_table::Command;
 use crate::commands::catalog::find;
 use crate::commands::permissions::storage_key;
 use crate::connection::session::Session;
-use crate::number::parse_integer;
 use crate::txn::wait_queue::catch_up::{CATCH_UP_TIMEOUT, Pushes};
-use nodenomad_model::key::Key;
 
 /// The maximum number of awaited keys that a connection remembers. It does not wait for the clients of further keys.
 pub const PUSHED_KEYS_MAX: usize = 1024;

@@ -18,6 +18,11 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
+use nodenomad_gateway::CommandKind;
+use nodenomad_gateway::memory::{FREE_BYTES, Reservation, WAIT_MAX};
+use nodenomad_net::future::boxed;
+use nodenomad_resp::reply::{Protocol, Reply, SHARED_MIN_BYTES};
+use nodenomad_resp::request::{AuthState, ProtocolError, RequestParser};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster_errors::{to_error_reply, without_retry};
@@ -28,11 +33,6 @@ use crate::connection::pipeline::Batch;
 use crate::connection::pubsub::next_message;
 use crate::connection::session::{NextAction, ReplyMode, Response, Session};
 use crate::connection::transport::{READ_BYTES, Transport};
-use crate::reply::{Protocol, Reply, SHARED_MIN_BYTES};
-use crate::request::{AuthState, ProtocolError, RequestParser};
-use nodenomad_gateway::CommandKind;
-use nodenomad_gateway::memory::{FREE_BYTES, Reservation, WAIT_MAX};
-use nodenomad_net::future::boxed;
 
 /// A client on another machine must authenticate within this time.
 pub const AUTH_TIMEOUT: Duration = Duration::from_secs(30);

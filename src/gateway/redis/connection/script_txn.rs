@@ -5,14 +5,15 @@
 
 use std::sync::Arc;
 
+use nodenomad_client::Error;
+use nodenomad_resp::reply::Reply;
+
 use crate::cluster_errors::to_error_reply;
 use crate::command_table::Command;
 use crate::connection::session::Session;
-use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::side_effects::SideEffects;
-use nodenomad_client::Error;
 
 impl Session {
     /// Executes a job's commands, including any scripts and `PUBLISH` commands, in one transaction.

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_gateway::Delivery;
+use nodenomad_resp::reply::Reply;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -19,9 +21,7 @@ use crate::connection::connections::Connection;
 use crate::connection::mailbox::Mail;
 use crate::connection::session::Session;
 use crate::connection::subcommands::wrong_subcommand;
-use crate::reply::Reply;
 use crate::topology::{Endpoint, cluster_node_id};
-use nodenomad_gateway::Delivery;
 
 const SWITCH_CHANNEL: &[u8] = b"+switch-master";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -4,6 +4,8 @@
 //! The replies describe NodeNomad truthfully: every node accepts writes, even in cluster mode.
 
 use bytes::Bytes;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::{Protocol, Reply};
 
 use crate::collections::arguments::timeout_ms;
 use crate::command_table::Command;
@@ -12,8 +14,6 @@ use crate::connection::cluster_command::NO_CLUSTER;
 use crate::connection::info::REDIS_VERSION;
 use crate::connection::session::Session;
 use crate::error_replies::{NOT_AN_INTEGER, wrong_arity};
-use crate::number::parse_integer;
-use crate::reply::{Protocol, Reply};
 
 impl Session {
     /// Executes a server command. Returns `None` for any other command.

@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
-
-use crate::reply::Reply;
 
 /// The maximum of `slowlog-max-len`.
 pub const ENTRIES_MAX: usize = 1024;

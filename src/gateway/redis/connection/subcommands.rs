@@ -1,10 +1,10 @@
 //! The error for a subcommand that matched none of its command's forms.
 
 use bytes::Bytes;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::is_keyword;
 use crate::error_replies::wrong_arity;
-use crate::reply::Reply;
 
 /// The error for a subcommand that is unknown, or is among `known` and has the wrong number of arguments.
 pub fn wrong_subcommand(command: &str, known: &[&str], subcommand: &Bytes) -> Reply {

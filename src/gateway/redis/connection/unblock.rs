@@ -3,10 +3,9 @@
 //! The command honors a request only while no element is being popped for it, because no client would receive that
 //! element. So the requester waits to learn whether the command was unblocked or ended by itself.
 
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-
-use crate::reply::Reply;
 
 /// The reply that an unblocked command gets.
 #[derive(Clone, Copy)]

@@ -243,9 +243,10 @@ fn undefer_fields(visit: &Visit, keys: &mut WriteBuffer) -> Result<u64, CommandE
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_resp::reply::Reply;
+
     use super::*;
     use crate::collections::view::{MemoryView, attempt};
-    use crate::reply::Reply;
     use crate::values::dump::element::replace;
 
     #[test]

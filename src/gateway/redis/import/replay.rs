@@ -8,6 +8,10 @@
 //! copied has no value here. In these cases the translation requests a new copy.
 
 use bytes::Bytes;
+use nodenomad_client::TRANSACTION_MAX_BYTES;
+use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
+use nodenomad_model::key::Database;
+use nodenomad_resp::number::parse_integer;
 
 use super::deferral::{defer, defer_piece};
 use super::error::ImportError;
@@ -18,11 +22,7 @@ use crate::collections::arguments::is_keyword;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::catalog::find;
 use crate::commands::unnamed_keys::Destination;
-use crate::number::parse_integer;
 use crate::values::dump::{decode, file};
-use nodenomad_client::TRANSACTION_MAX_BYTES;
-use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
-use nodenomad_model::key::Database;
 
 type Args = Vec<Bytes>;
 

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-pub use crate::request::encode_command;
+pub use nodenomad_resp::request::encode_command;
 
 /// The timeout for connecting, and for each read of a reply.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);

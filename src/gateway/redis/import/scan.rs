@@ -4,6 +4,9 @@
 //! that of the elements. The result is not a snapshot, not even of one large collection.
 
 use bytes::Bytes;
+use nodenomad_model::collection::Kind;
+use nodenomad_model::collection::stream::Id;
+use nodenomad_resp::number::parse_score;
 use tokio::sync::mpsc::Sender;
 use tokio::time::Instant;
 
@@ -12,10 +15,7 @@ use super::groups::{GroupScan, field, id, number, parse_id, start_after};
 use super::piece::{Batch, Found, Scope, Splitter, Unfit};
 use super::resp_client::{RespClient, RespClientError, RespValue, encode_command};
 use super::server::{Primary, command, is_unknown_command};
-use crate::number::parse_score;
 use crate::values::dump::element::Element;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::stream::Id;
 
 /// The number of keys that are read together.
 const SCAN_COUNT: &str = "500";

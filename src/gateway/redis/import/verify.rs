@@ -425,10 +425,11 @@ impl Comparison {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_resp::reply::Reply;
+
     use super::*;
     use crate::collections::view::{MemoryView, attempt};
     use crate::import::deferral::defer;
-    use crate::reply::Reply;
     use crate::values::dump::element::{Pending, replace};
 
     /// Compares a value of the source, in one piece for each element, with a stored value.

@@ -19,6 +19,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::{BatchOperation, Error, Row, Txn};
+use nodenomad_model::key::Database;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::compile_once;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 use tokio::time::{Instant, sleep};
 
 use super::checkpoint::{Checkpoint, Position};
@@ -33,13 +39,7 @@ use crate::commands::keyspace::Keyspace;
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::page_cache::{PageCache, PageWrites};
 use crate::memory_usage::KEY_OVERHEAD_BYTES;
-use crate::number::parse_integer;
-use crate::reply::Reply;
 use crate::values::dump::element::{self, Element};
-use nodenomad_client::{BatchOperation, Error, Row, Txn};
-use nodenomad_model::key::Database;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::compile_once;
 
 /// A fenced writer waits this long for a cluster that does not respond, and (below) this long between its attempts.
 pub const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);

@@ -4,16 +4,16 @@
 //! no events either.
 
 use bytes::Bytes;
-
-use crate::collections::arguments::{is_keyword, is_zadd_increment};
-use crate::collections::hash_expiry::{DELETED, ExpiryChange, FieldOptions};
-use crate::command_table::Command;
-use crate::number::parse_integer;
-use crate::reply::Reply;
 use nodenomad_gateway::keyspace_events::FIELDS_EXPIRED;
 use nodenomad_gateway::keyspace_events::encoding::Event;
 use nodenomad_gateway::keyspace_events::flags::EventFlags;
 use nodenomad_model::key::Database;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
+
+use crate::collections::arguments::{is_keyword, is_zadd_increment};
+use crate::collections::hash_expiry::{DELETED, ExpiryChange, FieldOptions};
+use crate::command_table::Command;
 
 const GENERIC: EventFlags = EventFlags::GENERIC;
 const STRING: EventFlags = EventFlags::STRING;

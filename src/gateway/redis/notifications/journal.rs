@@ -4,14 +4,14 @@ use std::any::Any;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::events::{RowWrite, derive};
-use crate::command_table::Command;
-use crate::reply::Reply;
 use nodenomad_gateway::keyspace_events::encoding::encode;
 use nodenomad_gateway::keyspace_events::flags::EventFlags;
 use nodenomad_gateway::keyspace_events::publisher::{EventPublisher, QUEUED_MAX_BYTES};
 use nodenomad_model::key::Database;
+use nodenomad_resp::reply::Reply;
+
+use super::events::{RowWrite, derive};
+use crate::command_table::Command;
 
 /// Collects the events of commands as they run.
 #[derive(Clone, Debug)]

@@ -6,6 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::Caller;
+use nodenomad_gateway::channels::shard_channel;
+use nodenomad_model::access::Verb;
+use nodenomad_net::exec::Responder;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::engine::{RunningFunction, ScriptEngine};
@@ -22,13 +29,6 @@ use crate::commands::keyspace::Keyspace;
 use crate::commands::{dispatch, permissions, subscriber_counts, unnamed_keys};
 use crate::error_replies::oversized_message;
 use crate::memory_usage::WRITE_COPIES;
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_client::{Cause, Error};
-use nodenomad_gateway::Caller;
-use nodenomad_gateway::channels::shard_channel;
-use nodenomad_model::access::Verb;
-use nodenomad_net::exec::Responder;
 
 /// The maximum number of messages that a script can publish.
 pub const PUBLISHED_MAX: usize = 10_000;

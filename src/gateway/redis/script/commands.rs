@@ -7,6 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::function_store::FunctionStore;
+use nodenomad_gateway::{Caller, ReadPurpose, SCRIPT_MAX_BYTES, SharedWrites};
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::KeyRange;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::{ScriptFlush, ScriptLoad, admin_request::Body};
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -24,16 +34,6 @@ use crate::commands::command_docs::help;
 use crate::commands::keyspace::Keyspace;
 use crate::commands::permissions::deny;
 use crate::error_replies::NOT_AN_INTEGER;
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_client::{Cause, Error};
-use nodenomad_gateway::function_store::FunctionStore;
-use nodenomad_gateway::{Caller, ReadPurpose, SCRIPT_MAX_BYTES, SharedWrites};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::KeyRange;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::rng::Rng;
-use nodenomad_net::wire::{ScriptFlush, ScriptLoad, admin_request::Body};
 
 /// No further pipelined script joins a transaction after this time, so that slow scripts do not delay all replies.
 const PIPELINE_TIME_MAX: Duration = Duration::from_millis(100);

@@ -6,6 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_gateway::Caller;
+use nodenomad_model::access::Verb;
+use nodenomad_model::glob;
+use nodenomad_model::key::KeyRange;
+use nodenomad_net::compile_once;
+use nodenomad_resp::reply::Reply;
 
 use super::engine::{RunningFunction, ScriptEngine};
 use super::function_dump;
@@ -14,12 +20,6 @@ use super::libraries::{FunctionError, Libraries, LibraryCache, LoadedLibrary, ch
 use crate::collections::arguments::{is_flush_mode, is_keyword};
 use crate::commands::command_docs::help;
 use crate::error_replies::wrong_arity;
-use crate::reply::Reply;
-use nodenomad_gateway::Caller;
-use nodenomad_model::access::Verb;
-use nodenomad_model::glob;
-use nodenomad_model::key::KeyRange;
-use nodenomad_net::compile_once;
 
 pub const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
 

@@ -17,6 +17,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use nodenomad_client::Error;
+use nodenomad_gateway::Caller;
+use nodenomad_resp::reply::Reply;
 use tokio::task::coop::{consume_budget, unconstrained};
 use tokio::task::yield_now;
 use tokio::time::Instant;
@@ -30,9 +33,6 @@ use crate::command_table::{Command, KeyAccess};
 use crate::commands::catalog::find;
 use crate::commands::keyspace::Keyspace;
 use crate::commands::permissions;
-use crate::reply::Reply;
-use nodenomad_client::Error;
-use nodenomad_gateway::Caller;
 
 /// Each attempt repeats the work of the one before it, so a script that keeps reading is faster on a thread.
 const ATTEMPTS_MAX: usize = 4;

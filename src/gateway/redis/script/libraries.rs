@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf, BufMut, Bytes};
+use nodenomad_client::Error;
+use nodenomad_gateway::function_store::{FunctionStore, FunctionStoreError};
+use nodenomad_resp::reply::Reply;
 use tokio::sync::Mutex;
 
 use super::functions::{Declaration, Library};
 use super::source::InlineBackoff;
-use crate::reply::Reply;
-use nodenomad_client::Error;
-use nodenomad_gateway::function_store::{FunctionStore, FunctionStoreError};
 
 /// The maximum number of libraries.
 pub const LIBRARIES_MAX: usize = 1000;

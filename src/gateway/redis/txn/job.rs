@@ -7,6 +7,13 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::memory::Reservation;
+use nodenomad_gateway::{Caller, CommandKind, ReadPurpose};
+use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
 use tokio::task::yield_now;
 
@@ -20,17 +27,10 @@ use crate::commands::permissions::{read_purpose, storage_key};
 use crate::commands::{dispatch, unnamed_keys};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use crate::notifications::journal::Journal;
-use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use crate::script::commands::ScriptPipeline;
 use crate::txn::round::Round;
 use crate::txn::side_effects::SideEffects;
-use nodenomad_client::{Cause, Error};
-use nodenomad_gateway::memory::Reservation;
-use nodenomad_gateway::{Caller, CommandKind, ReadPurpose};
-use nodenomad_model::key::{Database, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Bug, planted};
 
 /// A job yields once in this many commands.
 const YIELD_INTERVAL: usize = 128;

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_gateway::memory::Reservation;
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -17,9 +20,6 @@ use crate::command_table::{Command, CommandEntry};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::dispatch;
 use crate::commands::keyspace::Keyspace;
-use crate::reply::Reply;
-use nodenomad_client::Error;
-use nodenomad_gateway::memory::Reservation;
 
 /// The maximum number of clients in a round.
 pub const ROUND_CLIENTS: usize = 128;

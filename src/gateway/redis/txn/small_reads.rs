@@ -7,14 +7,15 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use nodenomad_client::{Client, Error};
+use nodenomad_net::rng::Rng;
+use nodenomad_resp::reply::Reply;
+
 use crate::collections;
 use crate::command_table::{Command, KeyAccess};
 use crate::commands::keyspace::Keyspace;
 use crate::commands::permissions::storage_key;
-use crate::reply::Reply;
 use crate::txn::job::Job;
-use nodenomad_client::{Client, Error};
-use nodenomad_net::rng::Rng;
 
 const SLOTS: usize = 4096;
 /// After a wasted read, this many reads of the same key go straight to a transaction.

@@ -1,13 +1,13 @@
 //! `BITFIELD` and `BITFIELD_RO`: integers of any width at any bit offset of a string, most significant bit first.
 
 use bytes::Bytes;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use super::bitmaps;
 use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
-use crate::number::parse_integer;
-use crate::reply::Reply;
 
 const INVALID_TYPE: &str =
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";

@@ -4,13 +4,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use super::budget::Budget;
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error};
 use crate::collections::view::{CommandError, KeyContent, KeyRow, WriteBuffer};
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_model::key::VALUE_MAX_BYTES;
 
 /// Redis accepts offsets below this number. A write must also fit in [`VALUE_MAX_BYTES`].
 const OFFSETS: u64 = 1 << 32;

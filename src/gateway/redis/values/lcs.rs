@@ -4,11 +4,11 @@
 //! result is the one that Redis chooses.
 
 use bytes::Bytes;
+use nodenomad_resp::reply::Reply;
 
 use super::bitmaps;
 use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::reply::Reply;
 
 /// The maximum product of the two lengths. It bounds the time, and keeps the result's length within 16 bits.
 pub const CELLS_MAX: u64 = 1 << 26;

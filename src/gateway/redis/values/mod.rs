@@ -16,15 +16,15 @@ mod stored_size;
 
 use std::sync::LazyLock;
 
+use Command::*;
 use bytes::Bytes;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::view::{AttemptError, KeyView, attempt};
 use crate::collections::{self, CommandContext};
 use crate::command_table::{
     ALL, Command, CommandEntry, CommandIndex, KeyAccess, KeyPositions, NONE, ONE, TWO, entry,
 };
-use crate::reply::Reply;
-use Command::*;
 
 /// The commands of this module, sorted by name.
 pub const TABLE: &[CommandEntry] = &[

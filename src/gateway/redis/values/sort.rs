@@ -6,17 +6,17 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use nodenomad_model::collection::dict::{Hash, Set};
+use nodenomad_model::collection::list::List;
+use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::collection::{Collection, End, Kind};
+use nodenomad_resp::number::parse_score;
+use nodenomad_resp::reply::Reply;
 
 use super::budget::Budget;
 use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer, collect_all};
 use crate::command_table::Command;
-use crate::number::parse_score;
-use crate::reply::Reply;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::{Collection, End, Kind};
 
 /// The argument of `BY` or `GET`.
 enum Pattern<'a> {

@@ -2,16 +2,16 @@
 //! versions. The size of a collection with pages is extrapolated from a few of its elements.
 
 use bytes::Bytes;
-
-use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, unknown_subcommand};
-use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
-use crate::error_replies::wrong_arity;
-use crate::reply::Reply;
 use nodenomad_model::collection::dict::{Hash, Set};
 use nodenomad_model::collection::list::List;
 use nodenomad_model::collection::sorted_set::SortedSet;
 use nodenomad_model::collection::stream::Stream;
 use nodenomad_model::collection::{Kind, may_have_pages};
+use nodenomad_resp::reply::Reply;
+
+use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, unknown_subcommand};
+use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
+use crate::error_replies::wrong_arity;
 
 const DEFAULT_SAMPLES: u64 = 5;
 /// An allowance for the timestamp, the expiry time and the lengths of a row, and (below) for those of an element.

@@ -8,14 +8,13 @@ use std::net::SocketAddr;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use nodenomad_model::id::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::link::{End, Link};
 use super::topology::Topology;
-use super::{
-    ACCEPT_QUEUE_MAX, Class, ConnectError, EndHandle, IDLE, IoDigest, NodeId, Peer, Rng, YIELDS_LIMIT,
-};
+use super::{ACCEPT_QUEUE_MAX, Class, ConnectError, EndHandle, IDLE, IoDigest, Peer, Rng, YIELDS_LIMIT};
 
 /// The delay of a lost packet's first retransmission. It doubles with each further loss.
 const RETRANSMISSION_DELAY: Duration = Duration::from_millis(30);

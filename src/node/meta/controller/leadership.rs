@@ -8,14 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use crate::meta::metadata::MetaError;
-use crate::meta::reports::leaders::{LeaderReport, leaders};
-use crate::meta::reports::regions;
-use crate::meta::reports::traffic::TrafficStats;
-use crate::replica::LEADER_TRANSFER_TIMEOUT;
 use nodenomad_model::balance::Facts;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::leadership::{
@@ -25,10 +17,17 @@ use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::{Policy, TARGET_SILENT_MAX_MS};
 use nodenomad_model::workload::Preferences;
 use nodenomad_net::wire::{self, AdminReply, LeadReply, PlacementReply, PlacementStep, placement_step::Step};
+use nodenomad_replication::replica::LEADER_TRANSFER_TIMEOUT;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::admin::AdminError;
 use super::placement_client::PlacementClient;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::MetaError;
+use crate::meta::reports::leaders::{LeaderReport, leaders};
+use crate::meta::reports::regions;
+use crate::meta::reports::traffic::TrafficStats;
 
 /// Interval between checks whether the target of a transfer has become the leader.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(20);

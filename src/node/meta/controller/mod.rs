@@ -95,9 +95,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
-
-use crate::clock::Clock;
+use nodenomad_machine::clock::Clock;
 use nodenomad_model::balance::{Facts, Inputs};
 use nodenomad_model::can_stop::expedite_repairs;
 use nodenomad_model::id::NodeId;
@@ -105,6 +103,7 @@ use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::NodeStatus;
+use tokio::sync::watch;
 
 use super::metadata::{MetaError, MetadataStore};
 use super::recovery_agent::RecoveryAgent;

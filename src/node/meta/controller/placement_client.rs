@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-
-use crate::member_call::call_member;
-use crate::shards::Shards;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::Shard;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::wire::placement_step::Step;
 use nodenomad_net::wire::{PlacementReply, PlacementStep};
+use nodenomad_replication::shards::Shards;
+
+use crate::member_call::call_member;
 
 /// Timeout of one step. The next round checks whether a step that timed out took effect.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);

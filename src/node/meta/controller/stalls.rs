@@ -5,19 +5,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
-
-use crate::meta::metadata::MetaError;
-use crate::raft::snapshot::installation_time;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::stall::repair::{self, AVOIDED_FOR, Planning};
 use nodenomad_model::stall::{self, Sample, Stall, Timer, Transfer};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::JobRecord;
 use nodenomad_net::wire::{PlacementReply, StalledJob};
+use nodenomad_replication::raft::snapshot::installation_time;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
 
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::MetaError;
 
 /// Interval between searches for blocked repairs. The jobs that one search has ended are gone before the next.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::clock::AHEAD_MAX_MS;
-use crate::disk_space::has_spare_space;
+use nodenomad_machine::clock::AHEAD_MAX_MS;
 use nodenomad_model::fitness::NodeHealth;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::state::NodeCondition;
 use nodenomad_net::wire::{NodeEvidence, NodeStatus};
 
 use super::NodeReports;
+use crate::disk_space::has_spare_space;
 
 impl NodeReports {
     /// The nodes that must not become the leader of any more shards.

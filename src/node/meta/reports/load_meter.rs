@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::process::ProcessorSupply;
-use crate::replica::Replica;
+use nodenomad_machine::process::ProcessorSupply;
 use nodenomad_model::balance::split_points::{KEY_MAX_BYTES, Obstacle};
 use nodenomad_model::balance::work::{self, Work};
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_net::wire::{LoadReport, LoadSplitPoint, ProcessorUse, ShardWork, SplitObstacle};
+use nodenomad_replication::replica::Replica;
+use tokio::time::Instant;
 
 /// A report averages at least this period.
 pub const LOAD_WINDOW: Duration = Duration::from_millis(3500);

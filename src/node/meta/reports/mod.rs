@@ -30,18 +30,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
-use prost::Message;
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout_at};
-
-use crate::clock::{Clock, TimeReport};
-use crate::disk_space::DiskSpace;
-use crate::node_heartbeat::{NodeHeartbeats, RESPONSE_TIMEOUT};
-use crate::process::{ProcessorSupply, UsageSample};
-use crate::request_metrics::RequestMetrics;
-use crate::shards::Shards;
-use crate::wal::Wal;
+use nodenomad_machine::clock::{Clock, TimeReport};
+use nodenomad_machine::process::{ProcessorSupply, UsageSample};
 use nodenomad_model::balance::Note;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::locality::Locality;
@@ -52,9 +42,18 @@ use nodenomad_net::identity::Validity;
 use nodenomad_net::kind;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{self, Link, LoadReport, NodeEvidence, NodeStatus, WorkerStatus};
+use nodenomad_replication::shards::Shards;
+use nodenomad_wal::Wal;
+use parking_lot::{Mutex, MutexGuard};
+use prost::Message;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout_at};
 
 use super::addresses::AddressBook;
 use super::token_use::TokensInUse;
+use crate::disk_space::DiskSpace;
+use crate::node_heartbeat::{NodeHeartbeats, RESPONSE_TIMEOUT};
+use crate::request_metrics::RequestMetrics;
 use history::ActivityHistory;
 use traffic::TrafficStats;
 

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use crate::store::StoreStats;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{NodeStatus, WorkerState, WorkerStatus};
+use nodenomad_store::StoreStats;
 
 use super::NodeReports;
 
@@ -77,8 +77,9 @@ fn storage_states(stats: &[StoreStats], throttled_for: Option<Duration>) -> Vec<
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_store::RunStats;
+
     use super::*;
-    use crate::store::RunStats;
 
     #[test]
     fn storage_is_reported_only_while_it_has_work_or_throttles() {

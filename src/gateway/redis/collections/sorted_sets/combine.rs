@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_model::collection::Kind;
+use nodenomad_model::collection::dict::Set;
+use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_resp::number::parse_score;
+use nodenomad_resp::reply::Reply;
 
 use super::{members_reply, ranges};
 use crate::collections::arguments::{integer_arg, integer_at_least, is_keyword, syntax_error};
 use crate::collections::view::{CommandError, KeyContent, KeyRow, WriteBuffer, collect_all};
 use crate::command_table::Command;
-use crate::number::parse_score;
-use crate::reply::Reply;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::dict::Set;
-use nodenomad_model::collection::sorted_set::SortedSet;
 
 /// The factor by which [`count_common`] enlarges the part that it examines.
 const PART_GROWTH: u64 = 16;

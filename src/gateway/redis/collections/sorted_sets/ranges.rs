@@ -3,15 +3,15 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_resp::reply::Reply;
 
 use super::members_reply;
 use crate::collections::arguments::{index_range, integer_arg, syntax_error};
 use crate::collections::range_removal::{DeferredRemoval, Removal};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
-use crate::reply::Reply;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::sorted_set::SortedSet;
 
 const INVALID_SCORE_BOUND: &str = "ERR min or max is not a float";
 const INVALID_LEX_BOUND: &str = "ERR min or max not valid string range item";

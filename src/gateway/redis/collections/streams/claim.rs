@@ -6,6 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::collection::{Changes, Collection};
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use super::groups::{Attempt, DELIVERED_MAX, open_group};
 use super::pending::idle_ms;
@@ -13,11 +18,6 @@ use super::{entry_reply, id_reply, parse_bound, parse_id};
 use crate::collections::arguments::{is_keyword, syntax_error};
 use crate::collections::reply_budget::ReplyBudget;
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::number::parse_integer;
-use crate::reply::Reply;
-use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Changes, Collection};
 
 /// `XAUTOCLAIM` claims this many entries by default, and (below) examines this many times its count.
 const DEFAULT_COUNT: u64 = 100;

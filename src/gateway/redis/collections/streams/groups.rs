@@ -1,15 +1,15 @@
 //! `XGROUP`, and the group lookups and lag arithmetic that the commands for consumer groups share.
 
 use bytes::Bytes;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::consumer_groups::{Consumer, Group};
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_resp::reply::Reply;
 
 use super::{parse_id, subcommand_syntax_error};
 use crate::collections::arguments::{integer_arg, is_keyword, unknown_subcommand};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::error_replies::wrong_arity;
-use crate::reply::Reply;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::consumer_groups::{Consumer, Group};
-use nodenomad_model::collection::stream::{Id, Stream};
 
 /// The maximum number of entries that one `XREADGROUP` delivers from a stream, or one `XAUTOCLAIM` claims.
 /// It keeps a read without `COUNT` within the rows of a transaction, however long the backlog is.

@@ -1,15 +1,15 @@
 //! `XINFO`: describes a stream, its consumer groups and their consumers.
 
 use bytes::Bytes;
+use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_resp::reply::Reply;
 
 use super::groups::{StreamCounters, require_group};
 use super::{NODE_ENTRIES, entry_reply, id_reply, subcommand_syntax_error};
 use crate::collections::arguments::{integer_arg, is_keyword, unknown_subcommand};
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::error_replies::{NO_SUCH_KEY, wrong_arity};
-use crate::reply::Reply;
-use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
 
 /// The default length of each list of entries in `XINFO STREAM key FULL`.
 const DEFAULT_SHOWN: u64 = 10;

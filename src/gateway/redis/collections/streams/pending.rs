@@ -3,15 +3,15 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::consumer_groups::{ConsumerNumber, Group, PendingEntry};
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_resp::reply::Reply;
 
 use super::groups::open_group;
 use super::{id_reply, parse_bound, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
-use crate::reply::Reply;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::consumer_groups::{ConsumerNumber, Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
 
 /// A search for idle entries doubles its batches. After the first one, they have at least this many entries.
 const SEARCH_BATCH_MIN: u64 = 64;

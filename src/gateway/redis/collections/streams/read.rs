@@ -1,13 +1,13 @@
 //! `XREAD`: reads the entries after a given ID from each of several streams.
 
 use bytes::Bytes;
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_resp::reply::Reply;
 
 use super::{entry_reply, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, timeout_ms};
 use crate::collections::reply_budget::ReplyBudget;
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
-use crate::reply::Reply;
-use nodenomad_model::collection::stream::{Id, Stream};
 
 /// Small entries are stored in the tree pages, so their sizes cannot be known without reading them. The size of a longer
 /// backlog is extrapolated from this many entries, and only they are returned if it seems too large.

@@ -5,6 +5,10 @@
 //! therefore conflict, on any node, and no entry is delivered to two consumers.
 
 use bytes::Bytes;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_resp::reply::Reply;
 
 use super::groups::{Attempt, DELIVERED_MAX, StreamCounters, open_group};
 use super::{entry_reply, id_reply, parse_id};
@@ -12,10 +16,6 @@ use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, timeo
 use crate::collections::reply_budget::ReplyBudget;
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::command_table::{Command, CommandEntry, KeyAccess, NONE, entry};
-use crate::reply::Reply;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
 
 /// The `XREADGROUP` that a blocked client repeats. It writes only if it delivers entries, because every write
 /// wakes the blocked clients again.

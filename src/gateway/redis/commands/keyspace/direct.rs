@@ -1,9 +1,10 @@
 //! Runs code that is not a command on the keys of a transaction. The import writes and compares values in this way.
 
+use nodenomad_client::Error;
+use nodenomad_resp::reply::Reply;
+
 use super::Keyspace;
 use crate::collections::view::{AttemptError, CommandError, WriteBuffer, attempt};
-use crate::reply::Reply;
-use nodenomad_client::Error;
 
 impl Keyspace {
     /// Like [`Keyspace::run_collection_command`]: `work` restarts whenever it needs rows that are not in memory. The

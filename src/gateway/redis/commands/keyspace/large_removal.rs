@@ -4,6 +4,10 @@
 //! reads too much is abandoned and repeated with fewer entries.
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Error, TRANSACTION_MAX_BYTES};
+use nodenomad_gateway::memory::Exhausted;
+use nodenomad_model::collection::{Changes, CollectionError};
+use nodenomad_resp::reply::Reply;
 
 use super::loaded_pages::{LoadedPages, PageError};
 use super::{Keyspace, StoredValue, corruption_reply};
@@ -12,10 +16,6 @@ use crate::collections::rebuild::Rebuild;
 use crate::collections::view::{KeyContent, KeyRow, KeyView, KeyWrite};
 use crate::command_table::Command;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, READ_MAX_BYTES, WRITE_COPIES};
-use crate::reply::Reply;
-use nodenomad_client::{Cause, Error, TRANSACTION_MAX_BYTES};
-use nodenomad_gateway::memory::Exhausted;
-use nodenomad_model::collection::{Changes, CollectionError};
 
 /// The maximum number of entries in one step, and (below) the size of the pages that a step of several may read.
 const STEP_ENTRIES_MAX: u64 = 16 << 10;

@@ -5,6 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Error, FinalizedTxn};
+use nodenomad_gateway::{Caller, Host};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::wire::FailureCode;
+use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -16,20 +24,12 @@ use super::messages::{
 };
 use super::{ARGUMENTS_MAX_BYTES, BATCHES_MAX, reply_encoding};
 use crate::command_table::Command;
-use crate::reply::Reply;
 use crate::script::{ScriptMessage, ScriptPlan, ScriptResults};
 use crate::txn::batch::{MessageTickets, Outcomes, client_for};
 use crate::txn::commit_order::{CommitOrder, PendingEvents};
 use crate::txn::escalation::{Isolation, Target};
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::wait_queue::WaitQueues;
-use nodenomad_client::{Cause, Error, FinalizedTxn};
-use nodenomad_gateway::{Caller, Host};
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Point, fault};
-use nodenomad_net::wire::FailureCode;
 
 /// How long no jobs are forwarded to a node that has not responded, or has no gateway.
 const AVOID_FOR: Duration = Duration::from_secs(2);

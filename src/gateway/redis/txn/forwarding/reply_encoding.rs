@@ -4,8 +4,7 @@
 //! contains. The bytes or the replies follow.
 
 use bytes::{Buf, BufMut, Bytes};
-
-use crate::reply::Reply;
+use nodenomad_resp::reply::Reply;
 
 /// Deeper than any reply of a command or a script.
 const DEPTH_MAX: usize = 256;

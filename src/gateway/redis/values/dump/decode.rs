@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use nodenomad_resp::number::{parse_integer, parse_score};
 
 use super::element::Element;
 use super::input::{Input, Unpack};
@@ -10,7 +11,6 @@ use super::packed::{read_intset, read_listpack, read_ziplist};
 use super::rdb::{self, Reader, malformed, require};
 use super::{groups, stream};
 use crate::collections::view::CommandError;
-use crate::number::{parse_integer, parse_score};
 use crate::values::budget::Budget;
 
 /// The kinds of node in a list: one large item, or a listpack of items.

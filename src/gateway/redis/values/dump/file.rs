@@ -7,13 +7,13 @@
 use std::io::{self, Read, Seek, Write};
 
 use bytes::Bytes;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::reply::Reply;
 
 use super::decode;
 use super::element::Element;
 use super::rdb::{self, Reader, Writer, malformed};
 use crate::collections::view::CommandError;
-use crate::number::parse_integer;
-use crate::reply::Reply;
 use crate::values::budget::Budget;
 
 const SLOT_SIZES: u8 = 244;

@@ -3,11 +3,11 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
+use nodenomad_resp::reply::Reply;
 
 use super::element;
 use super::file::{Record, SAMPLES, read};
 use crate::collections::view::{MemoryView, attempt};
-use crate::reply::Reply;
 
 /// Stores each element as soon as it is read, as the import of a snapshot does before it has seen the checksum.
 pub fn file(bytes: &[u8]) {

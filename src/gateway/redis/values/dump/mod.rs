@@ -17,11 +17,11 @@ pub(crate) mod paged;
 pub mod fuzzing;
 
 use bytes::Bytes;
+use nodenomad_model::cluster_time::PendingStep;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::reply::Reply;
-use nodenomad_model::cluster_time::PendingStep;
 
 /// `DUMP key`
 pub fn dump(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {

@@ -2,10 +2,10 @@
 //! Integer elements are returned as text.
 
 use bytes::Bytes;
+use nodenomad_resp::number::parse_integer;
 
 use super::rdb::{Reader, malformed, require};
 use crate::collections::view::CommandError;
-use crate::number::parse_integer;
 use crate::values::budget::Budget;
 
 const END: u8 = 0xff;

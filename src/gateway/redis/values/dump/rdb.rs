@@ -5,10 +5,10 @@
 use std::io::Read;
 
 use bytes::Bytes;
+use nodenomad_resp::number::parse_integer;
+use nodenomad_resp::request::ARG_MAX_BYTES;
 
 use crate::collections::view::CommandError;
-use crate::number::parse_integer;
-use crate::request::ARG_MAX_BYTES;
 use crate::values::budget::Budget;
 
 pub const STRING: u8 = 0;

@@ -6,14 +6,14 @@
 //! number of elements that it took.
 
 use bytes::Bytes;
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_resp::number::parse_integer;
 
 use super::element::Element;
 use super::input::Input;
 use super::packed::{self, AmbiguousLength, BackLength};
 use super::rdb::{self, Reader, Writer, malformed, require};
 use crate::collections::view::CommandError;
-use crate::number::parse_integer;
-use nodenomad_model::collection::stream::{Id, Stream};
 
 pub const NODE_ENTRIES: usize = 100;
 const FLAG_DELETED: i64 = 1;

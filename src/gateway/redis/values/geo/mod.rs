@@ -6,15 +6,15 @@ mod shape;
 mod search;
 
 use bytes::Bytes;
+use nodenomad_model::collection::rng::Rng;
+use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{is_keyword, syntax_error};
 use crate::collections::sorted_sets;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
-use crate::reply::Reply;
 use grid::Position;
-use nodenomad_model::collection::rng::Rng;
-use nodenomad_model::collection::sorted_set::SortedSet;
 use search::{distance_reply, parse_position, parse_unit, position_reply};
 
 /// Executes a geospatial command.

@@ -2,6 +2,9 @@
 //! nine cells around its center.
 
 use bytes::Bytes;
+use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_resp::number::parse_score;
+use nodenomad_resp::reply::Reply;
 
 use super::grid::{LATITUDE_MAX, LONGITUDE_MAX, Position};
 use super::shape::Shape;
@@ -9,9 +12,6 @@ use crate::collections::arguments::{float_arg, integer_arg, syntax_error};
 use crate::collections::sorted_sets::ranges;
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::command_table::Command;
-use crate::number::parse_score;
-use crate::reply::Reply;
-use nodenomad_model::collection::sorted_set::SortedSet;
 
 /// With `ANY`, the number of members that are read first. Each further read is twice as large.
 const FIRST_READ_MEMBERS: u64 = 128;

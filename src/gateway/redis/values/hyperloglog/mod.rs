@@ -10,9 +10,9 @@ mod sketch;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use nodenomad_resp::reply::Reply;
 
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::reply::Reply;
 use sketch::Sketch;
 
 /// `PFADD key [element ...]`

@@ -3,21 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::LocalSet;
-
-use super::*;
-use crate::authentication::{AuthError, PresentedSecret};
-use crate::disk::sim::SimDisk;
-use crate::member::{Bootstrap, Member};
-use crate::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
-use crate::meta::metadata::MetadataBatch;
-use crate::process::UsageSample;
-use crate::running::{Node, NodeDeps};
-use crate::serve::in_process::StandInConnection;
-use crate::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
-use crate::store::{MemoryBudget, StoreOptions};
-use crate::wal::WalOptions;
-use crate::wall_clock::SimWallClock;
+use nodenomad_machine::disk::sim::SimDisk;
+use nodenomad_machine::member::{Bootstrap, Member};
+use nodenomad_machine::process::UsageSample;
+use nodenomad_machine::wall_clock::SimWallClock;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::memory::Budgets;
 use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, RoleRecord, RuleRecord, ShardRecord};
@@ -26,6 +15,17 @@ use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::{self, sim::SimNet};
 use nodenomad_net::wire::{CatalogRequest, ScrubRequest};
+use nodenomad_store::{MemoryBudget, StoreOptions};
+use nodenomad_wal::WalOptions;
+use tokio::task::LocalSet;
+
+use super::*;
+use crate::authentication::{AuthError, PresentedSecret};
+use crate::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
+use crate::meta::metadata::MetadataBatch;
+use crate::running::{Node, NodeDeps};
+use crate::serve::in_process::StandInConnection;
+use crate::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
 
 fn founder() -> Member {
     Member {

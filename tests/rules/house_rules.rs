@@ -43,7 +43,7 @@ const RESTRICTED_CALLS: &[(&str, &[&str], &str)] = &[
     // quinn's `Controller` trait passes the time in this type. The allocator's hooks never run in a simulation.
     (
         "std::time::Instant",
-        &["src/net/transport/quic/congestion.rs", "src/node/machine/heap.rs"],
+        &["src/net/transport/quic/congestion/mod.rs", "src/node/machine/heap.rs"],
         "use `tokio::time::Instant`",
     ),
     ("std::time::SystemTime", WALL_CLOCK_ALLOWED, "use `node::wall_clock::WallClock`"),
@@ -740,21 +740,21 @@ fn import_order_within_a_module_is_checked() {
 
 #[test]
 fn module_doc_length_and_names_are_checked() {
-    assert_eq!(rules("src/net/rpc.rs", "use std::io;\n"), [("opening", 1)]);
-    assert_eq!(rules("src/net/rpc.rs", ""), [("opening", 1)]);
-    assert_eq!(rules("src/net/rpc/tests.rs", "use std::io;\n"), []);
+    assert_eq!(rules("src/net/rpc/mod.rs", "use std::io;\n"), [("opening", 1)]);
+    assert_eq!(rules("src/net/rpc/mod.rs", ""), [("opening", 1)]);
+    assert_eq!(rules("src/net/rpc/tests/mod.rs", "use std::io;\n"), []);
     let long = |lines| "fn f() {}\n\n// no code\n".repeat(lines);
-    assert_eq!(broken("src/net/rpc.rs", &long(LINES_MAX)), []);
-    assert_eq!(broken("src/net/rpc.rs", &long(LINES_MAX + 1)), [("length", 1)]);
+    assert_eq!(broken("src/net/rpc/mod.rs", &long(LINES_MAX)), []);
+    assert_eq!(broken("src/net/rpc/mod.rs", &long(LINES_MAX + 1)), [("length", 1)]);
     let with_tests = format!("{0}#[cfg(test)]\nmod tests {{\n{0}}}", long(LINES_MAX));
-    assert_eq!(broken("src/net/rpc.rs", &with_tests), []);
+    assert_eq!(broken("src/net/rpc/mod.rs", &with_tests), []);
     assert_eq!(broken("src/net/util.rs", ""), [("name", 1)]);
     assert_eq!(broken("src/net/common/mod.rs", ""), [("name", 1)]);
     for line in ["struct ClientManager;", "pub enum Inner {}", "type BaseKey = u8;", "mod helpers {}"] {
-        assert_eq!(broken("src/net/rpc.rs", line), [("name", 2)], "{line}");
+        assert_eq!(broken("src/net/rpc/mod.rs", line), [("name", 2)], "{line}");
     }
     for line in ["struct Database;", "fn inner() {}", "struct Innermost;", "// struct Inner"] {
-        assert_eq!(broken("src/net/rpc.rs", line), [], "{line}");
+        assert_eq!(broken("src/net/rpc/mod.rs", line), [], "{line}");
     }
 }
 
@@ -771,7 +771,7 @@ fn restricted_calls_are_checked() {
         "fn f() { thread::spawn(x) }",
         "fn f() { rand::rng() }",
     ] {
-        let found = broken("src/net/rpc.rs", line);
+        let found = broken("src/net/rpc/mod.rs", line);
         assert!(
             !found.is_empty() && found.iter().all(|violation| *violation == ("seam", 2)),
             "{line}: {found:?}"
@@ -782,8 +782,11 @@ fn restricted_calls_are_checked() {
         ("src/node/machine/disk/real.rs", "use std::fs::File;"),
         ("src/cmd/serve.rs", "use std::fs;"),
         ("src/node/machine/wall_clock.rs", "fn f() { std::time::SystemTime::now() }"),
-        ("src/net/rpc.rs", "use std::time::Duration;\nuse tokio::time::Instant;\nfn f() { exec.spawn(x) }"),
-        ("src/net/rpc.rs", "// std::fs::read\nconst A: &str = r#\"tokio::spawn \" x\"#;"),
+        (
+            "src/net/rpc/mod.rs",
+            "use std::time::Duration;\nuse tokio::time::Instant;\nfn f() { exec.spawn(x) }",
+        ),
+        ("src/net/rpc/mod.rs", "// std::fs::read\nconst A: &str = r#\"tokio::spawn \" x\"#;"),
     ] {
         assert_eq!(broken(path, line), [], "{path}: {line}");
     }
@@ -810,7 +813,7 @@ fn admin_requests_are_checked() {
         "fn f() { call.client().drop_schema(name).await }",
         "fn f() { views::View::create(client) }",
     ] {
-        for path in ["src/cmd/node.rs", "src/tui/terminal.rs", "src/gateway/operator/nodes.rs"] {
+        for path in ["src/cmd/node/mod.rs", "src/tui/terminal.rs", "src/gateway/operator/nodes.rs"] {
             assert_eq!(broken(path, line), [("admin", 2)], "{path}: {line}");
         }
         assert_eq!(broken("src/admin/nodes.rs", line), [], "{line}");
@@ -825,7 +828,7 @@ fn admin_requests_are_checked() {
 
 #[test]
 fn leftovers_are_checked() {
-    let file = "src/net/rpc.rs";
+    let file = "src/net/rpc/mod.rs";
     for line in ["x.unwrap()", "todo!()", "dbg!(x);", "unimplemented!(\"x\")"] {
         assert_eq!(broken(file, &format!("fn f() {{ {line} }}")), [("leftover", 2)], "{line}");
     }
@@ -833,10 +836,10 @@ fn leftovers_are_checked() {
     assert_eq!(broken(file, tests), []);
     assert_eq!(broken(file, &format!("{tests}fn g() {{ x.unwrap() }}")), [("leftover", 6)]);
     assert_eq!(broken(file, "#[cfg(test)]\nmod tests;\nfn g() { x.unwrap() }"), [("leftover", 4)]);
-    assert_eq!(broken("src/net/rpc/tests.rs", "fn f() { x.unwrap() }"), []);
-    assert_eq!(broken("src/net/rpc/tests.rs", "#[ignore = \"slow\"]\nfn f() {}"), []);
+    assert_eq!(broken("src/net/rpc/tests/mod.rs", "fn f() { x.unwrap() }"), []);
+    assert_eq!(broken("src/net/rpc/tests/mod.rs", "#[ignore = \"slow\"]\nfn f() {}"), []);
     for line in ["#[ignore]", "#[ignore = \"flaky\"]", "#[ignore] // #[ignore = \"slow\"]"] {
-        assert_eq!(broken("src/net/rpc/tests.rs", line), [("leftover", 2)], "{line}");
+        assert_eq!(broken("src/net/rpc/tests/mod.rs", line), [("leftover", 2)], "{line}");
     }
     let tricky = "/* todo!() /* dbg!() */ */ fn f<'a>(c: &'a str) { '\\'' ; '\"'; b'\"'; x.unwrap_or(1) }";
     assert_eq!(broken(file, tricky), []);
@@ -854,7 +857,7 @@ fn guards_are_checked() {
             .replace(GUARDS, &format!("//! {GUARDS}"));
         let outside = ("tests/out.rs".to_owned(), "//! x\n#[tokio::test]\nasync fn t() {}\n".to_owned());
         let scenario = ("tests/scripts/some-story.txt".to_owned(), "nodes 3\n".to_owned());
-        let violations = check_guards(&[("src/net/rpc.rs".to_owned(), text), outside, scenario]);
+        let violations = check_guards(&[("src/net/rpc/mod.rs".to_owned(), text), outside, scenario]);
         violations.into_iter().map(|violation| (violation.rule, violation.line)).collect::<Vec<_>>()
     };
     for item in [

@@ -2,7 +2,7 @@
 //! a guarantee if its rule is omitted, as a planted bug does.
 //!
 //! Rules that involve only shards, without nodes or clocks, are tested in the same way next to their code, in
-//! `src/model/evaluate/steps/tests.rs`. The keys `a`, `j` and `z` are in three different shards.
+//! `src/model/evaluate/steps/tests/mod.rs`. The keys `a`, `j` and `z` are in three different shards.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -610,5 +610,4 @@ fn resolve_start_mode(
 }
 
 #[cfg(test)]
-#[path = "options/tests.rs"]
 mod tests;

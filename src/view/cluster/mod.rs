@@ -594,5 +594,4 @@ fn bound(internal: &[u8]) -> Option<(Option<String>, Option<String>)> {
 }
 
 #[cfg(test)]
-#[path = "cluster/tests.rs"]
 mod tests;

@@ -246,5 +246,4 @@ pub fn no_context_failure() -> Failure {
 }
 
 #[cfg(test)]
-#[path = "context_file/tests.rs"]
 mod tests;

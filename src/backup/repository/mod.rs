@@ -36,7 +36,7 @@ use super::manifest::{ChunkRef, Manifest};
 use nodenomad_model::wire::BackupDone;
 use nodenomad_net::identity::Secrets;
 
-const FORMAT_DESCRIPTION: &str = include_str!("format.md");
+const FORMAT_DESCRIPTION: &str = include_str!("../format.md");
 /// The file names for [`FORMAT_DESCRIPTION`]. The second is used if the user has a file with the first name.
 const FORMAT_FILES: [&str; 2] = ["FORMAT.md", "nomad-backup-format.md"];
 /// How [`FORMAT_DESCRIPTION`] begins in every release.

@@ -235,5 +235,4 @@ impl Summary<'_> {
 }
 
 #[cfg(test)]
-#[path = "import/tests.rs"]
 mod tests;

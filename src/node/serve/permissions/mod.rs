@@ -576,5 +576,4 @@ fn range_read_permission(start: &[u8], end: &[u8], check: &mut PermissionCheck<'
 }
 
 #[cfg(test)]
-#[path = "permissions/tests.rs"]
 mod tests;

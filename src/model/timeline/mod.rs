@@ -379,5 +379,4 @@ impl NewestEvents {
 }
 
 #[cfg(test)]
-#[path = "timeline/tests.rs"]
 mod tests;

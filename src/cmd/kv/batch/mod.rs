@@ -274,5 +274,4 @@ impl ClusterTime {
 }
 
 #[cfg(test)]
-#[path = "batch/tests.rs"]
 mod tests;

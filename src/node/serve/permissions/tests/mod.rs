@@ -1,6 +1,5 @@
 //! Checks every kind of request against every role.
 
-#[path = "tests/handler.rs"]
 mod handler;
 
 use bytes::Bytes;

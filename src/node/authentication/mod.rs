@@ -165,5 +165,4 @@ fn fingerprint(stored: &PasswordHash, password: &[u8]) -> [u8; 32] {
 }
 
 #[cfg(test)]
-#[path = "authentication/tests.rs"]
 mod tests;

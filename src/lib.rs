@@ -86,7 +86,7 @@ pub mod model {
     /// Keys, ranges of keys, and their limits.
     pub mod key {
         #[doc(inline)]
-        pub use nodenomad_model::key::{
+        pub use nodenomad_model::data::key::{
             Database, KEY_MAX_BYTES, Key, KeyError, KeyRange, VALUE_DEFAULT_MAX_BYTES, VALUE_MAX_BYTES,
         };
     }
@@ -94,25 +94,25 @@ pub mod model {
     /// The timestamps of versions and snapshots.
     pub mod time {
         #[doc(inline)]
-        pub use nodenomad_model::time::Timestamp;
+        pub use nodenomad_model::clock::time::Timestamp;
     }
 
     /// The kinds of stored rows.
     pub mod row {
         #[doc(inline)]
-        pub use nodenomad_model::row::RowKind;
+        pub use nodenomad_model::data::row::RowKind;
     }
 
     /// The checksum of a range.
     pub mod checksum {
         #[doc(inline)]
-        pub use nodenomad_model::checksum::Checksum;
+        pub use nodenomad_model::data::checksum::Checksum;
     }
 
     /// Data classes, which decide how the keys under a prefix are stored, written and read.
     pub mod class {
         #[doc(inline)]
-        pub use nodenomad_model::class::{
+        pub use nodenomad_model::metadata::class::{
             Class, ClassError, Classes, Conflict, Evict, Placement, PrefixClass, Preset, Reads, Span,
             Storage, Tier, Writes,
         };

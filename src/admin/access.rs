@@ -1,13 +1,12 @@
 //! Reads the directory of users and roles, explains authorization decisions, and turns enforcement on and off.
 
 use bytes::Bytes;
-use serde::Serialize;
-
 use nodenomad_client::{self as client, Client};
-use nodenomad_model::access::Verb;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{AccessEnforce, AccessList, AccessReply, AccessWhy};
 use nodenomad_view::access::{AffectedUser, affected_users};
+use serde::Serialize;
 
 use super::error::Error;
 use super::outcome::Outcome;

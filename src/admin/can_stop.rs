@@ -1,12 +1,12 @@
-//! Checks whether nodes can stop without making a shard unavailable ([`nodenomad_model::can_stop`]).
-
-use serde::Serialize;
+//! Checks whether nodes can stop without making a shard unavailable ([`nodenomad_model::reports::can_stop`]).
 
 use nodenomad_client::Client;
-use nodenomad_model::can_stop::{self as rule, BlockingShard};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::reports::can_stop as rule;
+use nodenomad_model::reports::can_stop::BlockingShard;
 use nodenomad_model::wording::counted;
 use nodenomad_view::can_stop::fetch;
+use serde::Serialize;
 
 use super::error::Error;
 use super::outcome::Outcome;

@@ -1,10 +1,9 @@
 //! Issues certificates, revokes credentials, and rotates the certificate authority (CA).
 
 use bytes::Bytes;
-
 use nodenomad_client::Client;
-use nodenomad_model::access::directory::key_id;
 use nodenomad_model::id::{NodeId, format_nodes};
+use nodenomad_model::metadata::access::directory::key_id;
 use nodenomad_model::wire::CredentialRecord;
 use nodenomad_net::identity::{Identity, NodeKey, request_key_hash};
 use nodenomad_net::wire::access_request::Body;

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Serialize;
-
 use nodenomad_client::{self as client, Client};
-use nodenomad_model::class::{Class, ClassError, Evict, PrefixClass, Storage};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::class::{Class, ClassError, Evict, PrefixClass, Storage};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{ClassChange, IdleShard, PlacementGet, PlacementReport};
 use nodenomad_view::classes::{ClassView, display_prefix};
@@ -15,6 +13,7 @@ use nodenomad_view::cluster::{Cluster, ShardView};
 use nodenomad_view::humanize::{format_duration, short_duration, size};
 use nodenomad_view::metadata;
 use nodenomad_view::plan::PlanView;
+use serde::Serialize;
 
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;

@@ -1,7 +1,7 @@
 //! Changes cluster-wide settings.
 
 use nodenomad_client::Client;
-use nodenomad_model::config::Setting;
+use nodenomad_model::metadata::config::Setting;
 use nodenomad_net::wire::ConfigSet;
 use nodenomad_net::wire::admin_request::Body;
 
@@ -29,7 +29,7 @@ impl Change {
 
     /// Like [`Change::new`], for the setting with this name.
     pub fn named(name: &str, text: Option<String>) -> Result<Change, Error> {
-        let setting = nodenomad_model::config::setting(name);
+        let setting = nodenomad_model::metadata::config::setting(name);
         Change::new(
             setting.map_err(|error| Error::new(ErrorKind::Invalid, error).hint("nomad config ls"))?,
             text,

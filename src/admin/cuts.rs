@@ -1,14 +1,13 @@
-//! Lists the unresolved history cuts, and accepts their losses ([`nodenomad_model::history_cut`]).
-
-use serde::Serialize;
+//! Lists the unresolved history cuts, and accepts their losses ([`nodenomad_model::jobs::history_cut`]).
 
 use nodenomad_client::Client;
-use nodenomad_model::history_cut::HistoryCut;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::span_of;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::history_cut::HistoryCut;
+use nodenomad_model::shard::txn::span_of;
 use nodenomad_net::wire::{RecoverAction, RecoverRequest};
 use nodenomad_view::cluster::problems::history_cuts::describe;
+use serde::Serialize;
 
 use super::error::Error;
 use super::recovery::{Bounds, bounds};

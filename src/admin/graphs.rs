@@ -3,7 +3,7 @@
 use nodenomad_client::schema::SchemaError;
 use nodenomad_client::{Client, Effects, Error};
 use nodenomad_graph::{Graph, GraphError};
-use nodenomad_model::data_job::JobKind;
+use nodenomad_model::jobs::data_job::JobKind;
 use nodenomad_view::escape;
 
 use super::jobs::{self, JobOptions};

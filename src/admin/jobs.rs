@@ -3,16 +3,16 @@
 use futures_util::TryStreamExt;
 use nodenomad_client::schema::SchemaError;
 use nodenomad_client::{Client, Effects, RangeQuery};
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::{Action, Kind, Operation, Plan, Request};
-use nodenomad_model::data_job::wire::{Range, Undo};
-use nodenomad_model::data_job::{
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::jobs::bulk::{Action, Kind, Operation, Plan, Request};
+use nodenomad_model::jobs::data_job::wire::{Range, Undo};
+use nodenomad_model::jobs::data_job::{
     DataJob, JobKind, JobOrder, JobRequest, JobState, JobStatus, OnConflict, RestoreChoice,
 };
-use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::Reason;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::shard::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_view::humanize::counted;
 use nodenomad_view::jobs::JobView;

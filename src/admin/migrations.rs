@@ -2,7 +2,7 @@
 
 use nodenomad_client::{self as client, Client};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_model::state::MigrationState;
+use nodenomad_model::reports::state::MigrationState;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::plan_get::What;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, PlanGet};

@@ -1,15 +1,14 @@
 //! Drains, removes and labels nodes.
 
-use serde::Serialize;
-
 use nodenomad_client::{self as client, Client};
-use nodenomad_model::class::Writes;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::class::Writes;
 use nodenomad_model::reason::Reason;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{NodeLabel, NodeRequest, NodeRequestKind};
 use nodenomad_view::plan::PlanView;
 use nodenomad_view::settings;
+use serde::Serialize;
 
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
@@ -104,7 +103,7 @@ pub async fn label(
     options: Options,
 ) -> Result<Outcome<Labels>, Error> {
     let LabelChange { set, remove } = change;
-    nodenomad_model::label::normalized(&set).map_err(|error| {
+    nodenomad_model::metadata::label::normalized(&set).map_err(|error| {
         Error::new(ErrorKind::Invalid, "invalid label")
             .because(error)
             .hint(format!("nomad node label {node} disk=ssd"))

@@ -1,20 +1,19 @@
-//! Recovers user shards that have permanently lost their quorum ([`nodenomad_model::recovery`]).
+//! Recovers user shards that have permanently lost their quorum ([`nodenomad_model::jobs::recovery`]).
 //!
 //! [`start`] takes the result of [`plan`], so the cluster never leaves out more than its operator has seen.
 
 use std::time::Duration;
 
-use serde::Serialize;
-use tokio::time::sleep;
-
 use nodenomad_client::Client;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::range_of;
+use nodenomad_model::shard::txn::range_of;
 use nodenomad_model::wire::Span;
 use nodenomad_net::wire::{RecoverAction, RecoverRequest, RecoveryPhase, ShardRecovery};
 use nodenomad_view::escape;
+use serde::Serialize;
+use tokio::time::sleep;
 
 use super::error::{Error, ErrorKind, after_change};
 

@@ -1,7 +1,7 @@
 //! Creates, replaces and removes roles, which are named sets of permissions with an optional rate limit.
 
 use nodenomad_client::Client;
-use nodenomad_model::access::{AccessError, Rule, built_in};
+use nodenomad_model::metadata::access::{AccessError, Rule, built_in};
 use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{Handover, RolePut, RoleRemove};

@@ -3,8 +3,8 @@
 
 use nodenomad_client::schema::{AppliedSchema, ApplyOptions, Impact, SchemaError, SchemaPlan, StoredSchema};
 use nodenomad_client::{Client, Effects, Error};
-use nodenomad_model::data_job::wire::{ApplySchema, Migrate};
-use nodenomad_model::data_job::{JobKind, JobStatus};
+use nodenomad_model::jobs::data_job::wire::{ApplySchema, Migrate};
+use nodenomad_model::jobs::data_job::{JobKind, JobStatus};
 use nodenomad_view::humanize::counted;
 
 use super::jobs::{self, JobOptions};

@@ -7,18 +7,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
-
 use nodenomad_client::Client;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::link_merge::migrate_commands;
-use nodenomad_model::sizing::MERGED_MAX_BYTES;
+use nodenomad_model::jobs::link_merge::migrate_commands;
+use nodenomad_model::schedule::sizing::MERGED_MAX_BYTES;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{LeadReply, LeadSet, ShardMerge, ShardSplit};
 use nodenomad_view::escape;
 use nodenomad_view::humanize::{format_duration, size};
 use nodenomad_view::view_model::{ShardRow, ViewModel};
+use tokio::time::{Instant, sleep};
 
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;

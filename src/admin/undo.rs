@@ -3,9 +3,9 @@
 //! The cluster's own records name the user of each change, so the result is the same on every machine.
 
 use nodenomad_client::{self as client, Client};
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
-use nodenomad_model::setting_undo;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::setting_undo;
 use nodenomad_model::wire::{Direction, PlanRecord, SettingChange};
 use nodenomad_view::humanize::counted;
 use nodenomad_view::jobs::JobView;

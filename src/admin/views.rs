@@ -1,7 +1,7 @@
 //! Creates, lists and drops materialized views.
 
 use nodenomad_client::{Client, Effects};
-use nodenomad_model::data_job::JobKind;
+use nodenomad_model::jobs::data_job::JobKind;
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::{View, ViewQuery, ViewStatus};
 use nodenomad_view::escape;

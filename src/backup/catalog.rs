@@ -14,24 +14,24 @@ use std::fmt;
 use std::slice::from_ref;
 
 use bytes::Bytes;
-use prost::Message;
-
-use super::catalog_rows::CatalogRows;
-use super::manifest::StoredView;
 use nodenomad_client::schema::{Impact, OnProgress, Schema, SchemaError};
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::class::{Classes, Conflict, PrefixClass, Storage, Writes};
-use nodenomad_model::data_job::DataJob;
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::placement::{Derived, Problem, leaks};
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::jobs::data_job::DataJob;
+use nodenomad_model::metadata::class::{Classes, Conflict, PrefixClass, Storage, Writes};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::schedule::placement::{Derived, Problem, leaks};
+use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_model::wire::{ClassRecord, SchemaRecord};
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{ClassChange, ViewRecord};
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::View;
+use prost::Message;
+
+use super::catalog_rows::CatalogRows;
+use super::manifest::StoredView;
 
 /// One definition, without its version and its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -495,8 +495,9 @@ pub async fn drop_view(client: &Client, name: &str) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::metadata::class::Class;
+
     use super::*;
-    use nodenomad_model::class::Class;
 
     fn class(prefix: &str, options: &[&str]) -> Definition {
         Definition::Class(

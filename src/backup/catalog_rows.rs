@@ -18,15 +18,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use serde::{Deserialize, Serialize};
-
 use nodenomad_client::{Client, Error, StoredRow};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_net::wire::{CatalogReply, CatalogRequest, CatalogRow};
 use nodenomad_node::serve::function_rows::source_ranges;
+use serde::{Deserialize, Serialize};
 
 /// The rows of the catalog at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

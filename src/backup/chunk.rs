@@ -22,14 +22,14 @@
 //! should have; see [`super::manifest`].
 
 use bytes::{Buf, BufMut, Bytes};
+use nodenomad_client::StoredRow;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_net::fault::{Knob, knob};
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::encryption::FileKey;
-use nodenomad_client::StoredRow;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Knob, knob};
 
 const MAGIC: &[u8; 8] = b"NMTILE1\n";
 /// A block ends once it has this many bytes. A row is never split across blocks.

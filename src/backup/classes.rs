@@ -19,11 +19,10 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use serde::{Deserialize, Serialize};
-
-use nodenomad_model::class::{Class, Classes};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::metadata::class::{Class, Classes};
 use nodenomad_model::wire::{ClassList, ClassRecord};
+use serde::{Deserialize, Serialize};
 
 /// The classes of a cluster, as a manifest stores them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,5 +1,5 @@
 //! Atomic copying of Redis collections. A collection consists of a head row and of pages whose keys contain
-//! the collection's generation ([`nodenomad_model::key::Key::page`]).
+//! the collection's generation ([`nodenomad_model::data::key::Key::page`]).
 //!
 //! A copy gets a new generation. Its pages are written first, and are invisible because no head refers to
 //! them. The head is written last, in one transaction with the final pages. A reader therefore sees all of
@@ -11,14 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
 use futures_util::{TryStreamExt, stream};
-use tokio::time::Instant;
-
 use nodenomad_client::{Cause, Client, Error, Snapshot, Txn};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::rng::Rng;
+use tokio::time::Instant;
 
 /// The maximum number of pages, and of bytes, that one transaction writes.
 const BATCH_PAGES: usize = 4_096;

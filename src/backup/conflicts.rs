@@ -5,19 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nodenomad_client::schema::{Schema, StoredSchema};
+use nodenomad_client::{Client, Error, ReadOptions, Snapshot, StoredRow};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::jobs::bulk::{self, Action, Kind, Operation, Request};
+use nodenomad_model::jobs::data_job::{
+    KeyState, OnConflict, RENAMED_PREFIX, RestoreChoice, RestoreReport, Verdict,
+};
+use nodenomad_model::metadata::access::Permissions;
+use nodenomad_model::metadata::class::Writes;
+
 use super::catalog::{Definition, DefinitionChanges};
 use super::row_writes::RowWrites;
 use super::size_limit::{LimitedClass, limited_classes};
-use nodenomad_client::schema::{Schema, StoredSchema};
-use nodenomad_client::{Client, Error, ReadOptions, Snapshot, StoredRow};
-use nodenomad_model::access::Permissions;
-use nodenomad_model::bulk::{self, Action, Kind, Operation, Request};
-use nodenomad_model::class::Writes;
-use nodenomad_model::data_job::{
-    KeyState, OnConflict, RENAMED_PREFIX, RestoreChoice, RestoreReport, Verdict,
-};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 
 /// A dry run remembers this many bytes of keys that have given up their unique values. Beyond that, it assumes that
 /// every earlier key has done so, because a false conflict would refuse a restore that can complete.
@@ -55,7 +56,7 @@ pub struct Resolver {
     /// For a check that visits the keys in another order than the restore: the timestamps of the rows that will give up
     /// their unique values in time.
     pub yielding: Option<BTreeSet<Timestamp>>,
-    /// The keys of the locks that are blocked; see [`nodenomad_model::lock::spared_by`].
+    /// The keys of the locks that are blocked; see [`nodenomad_model::requests::lock::spared_by`].
     pub locks: Option<KeyRange>,
     spans: bulk::Plan,
     /// The schemas that apply while the rows are written.

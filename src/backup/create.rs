@@ -17,7 +17,7 @@
 //! same way at a later timestamp, and does not write unchanged data again.
 //!
 //! Before a part is stored, its rows are compared with a checksum that the shards compute without their range
-//! scan ([`nodenomad_model::checksum`]). An incremental part omits old values; they were verified with the
+//! scan ([`nodenomad_model::data::checksum`]). An incremental part omits old values; they were verified with the
 //! part that has them.
 //!
 //! | crash | consequence |
@@ -44,6 +44,13 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use futures_util::{FutureExt, TryStreamExt};
+use nodenomad_client::{Client, Error, Snapshot, StoredRow};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::checksum::Checksum;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_node::serve::function_rows::merge_function_key;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -58,13 +65,6 @@ use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX, cov
 use super::plan::{PlannedRange, plan_ranges};
 use super::prefix::KeyPrefix;
 use super::repository::{BackupState, Repository};
-use nodenomad_client::{Client, Error, Snapshot, StoredRow};
-use nodenomad_model::checksum::Checksum;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::fault::{Knob, knob};
-use nodenomad_node::serve::function_rows::merge_function_key;
 
 /// The number of ranges that are read concurrently. Each may hold one chunk in memory.
 pub const CONCURRENT_RANGES: usize = 4;

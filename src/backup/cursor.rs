@@ -41,12 +41,13 @@ impl RowCursor {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures_util::{FutureExt, stream};
     use nodenomad_client::Cause;
-    use nodenomad_model::key::Key;
-    use nodenomad_model::row::RowKind;
-    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::clock::time::Timestamp;
+    use nodenomad_model::data::key::Key;
+    use nodenomad_model::data::row::RowKind;
+
+    use super::*;
 
     #[test]
     fn skips_empty_pages_and_reports_an_error_only_after_the_rows_before_it() {

@@ -1,12 +1,13 @@
 //! Errors of backup and restore operations, classified by what the caller can do about them.
 
+use nodenomad_client as client;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::wording::counted;
+use nodenomad_net::error_chain;
+
 use super::chunk::ChunkError;
 use super::location::LocationError;
 use super::manifest::{BackupPart, ManifestError};
-use nodenomad_client as client;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wording::counted;
-use nodenomad_net::error_chain;
 
 /// The file that marks a backup location.
 pub const HEAD_FILE: &str = "nomad-backup.json";

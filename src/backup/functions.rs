@@ -12,12 +12,11 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 use nodenomad_client::{Client, Error, ReadOptions, Txn};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_node::serve::function_rows::{catalog_key, rows};
+use serde::{Deserialize, Serialize};
 
 /// The catalog of a cluster's libraries. It is empty if there are none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,12 +1,12 @@
 //! The fuzz target of the backup reader: chunks, which also hold the log, and manifests.
 
 use bytes::Bytes;
+use nodenomad_client::StoredRow;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::row::RowKind;
 
 use super::chunk::{ChunkReader, ChunkWriter};
 use super::manifest::{self, Manifest};
-use nodenomad_client::StoredRow;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 
 /// Reads the input as a chunk, as the rows of a block with a valid checksum, and as a manifest. Any input
 /// that is accepted must survive a round trip.

@@ -5,10 +5,10 @@
 
 use nodenomad_client::{Client, Error};
 use nodenomad_graph::{Graph, GraphError};
-use nodenomad_model::access::Verb;
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::history_cut::quoted;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::history_cut::quoted;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_model::wire::Owner;
 use nodenomad_model::wording::counted;
 use nodenomad_net::compile_once;

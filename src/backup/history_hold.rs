@@ -1,4 +1,4 @@
-//! A lease that stops MVCC garbage collection while a backup or a long scan reads the cluster ([`nodenomad_model::backup`]).
+//! A lease that stops MVCC garbage collection while a backup or a long scan reads the cluster ([`nodenomad_model::metadata::backup`]).
 //!
 //! The hold is renewed until its guard is dropped. Normal garbage collection resumes within minutes after
 //! that. The hold is best effort: if a shard prunes history anyway, the backup's read fails with an error.
@@ -6,13 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
-
 use nodenomad_client::{Client, Error};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::wire::{BackupRequest, HistoryHold, admin_request, backup_request};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
 
 /// A hold expires after this time unless it is renewed.
 const HOLD_TTL: Duration = Duration::from_secs(300);

@@ -14,6 +14,20 @@
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use nodenomad_client::schema::{OnProgress, SchemaError};
+use nodenomad_client::{Client, Effects, Error, Snapshot, StoredRow, TRIES_MAX};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::bulk::{Action, Kind, Operation, Request};
+use nodenomad_model::jobs::data_job::wire::Range;
+use nodenomad_model::jobs::data_job::{OnConflict, RestoreChoice, RestoreReport};
+use nodenomad_model::jobs::history_cut::subtract;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::requests::lock;
+use nodenomad_model::wording::counted;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::rng::Rng;
 use tokio::time::sleep;
 
 use super::catalog::{Catalog, Definition, DefinitionChanges, compare};
@@ -25,20 +39,6 @@ use super::resume::same_expiry;
 use super::row_writes::{BACKOFF, KEY_COPIES, all_pages, owner_of, unless_expired};
 use super::size_limit::{limited_classes, live_rows};
 use super::views::hidden_views;
-use nodenomad_client::schema::{OnProgress, SchemaError};
-use nodenomad_client::{Client, Effects, Error, Snapshot, StoredRow, TRIES_MAX};
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::{Action, Kind, Operation, Request};
-use nodenomad_model::data_job::wire::Range;
-use nodenomad_model::data_job::{OnConflict, RestoreChoice, RestoreReport};
-use nodenomad_model::history_cut::subtract;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::lock;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wording::counted;
-use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::rng::Rng;
 
 /// The maximum number of keys that change in one transaction.
 pub const CHANGES_MAX: usize = 10_000;

@@ -23,14 +23,14 @@ use std::collections::BTreeSet;
 
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
 use serde::{Deserialize, Serialize};
 
 use super::catalog_rows::CatalogRows;
 use super::classes::StoredClasses;
 use super::functions::StoredFunctions;
 use super::prefix::KeyPrefix;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 
 /// The format version that this program writes.
 pub const FORMAT_VERSION: u32 = 1;

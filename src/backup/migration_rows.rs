@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
+use nodenomad_client::schema::UnfinishedMigration;
+use nodenomad_client::{Client, Error, StoredRow};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::wire::SchemaRecord;
 use prost::Message;
 
 use super::catalog_rows::{CatalogRows, plain_row};
-use nodenomad_client::schema::UnfinishedMigration;
-use nodenomad_client::{Client, Error, StoredRow};
-use nodenomad_model::key::Key;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::SchemaRecord;
 
 /// The number of schemas whose progress the log reads concurrently.
 const CONCURRENT_SCHEMAS: usize = 16;

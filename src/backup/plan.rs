@@ -4,8 +4,9 @@
 //! merged, so that deletions do not leave many tiny files. Ranges that no backup covers yet are split at
 //! shard boundaries, so that they can be read in parallel.
 
+use nodenomad_model::data::key::{Key, KeyRange};
+
 use super::manifest::BackupPart;
-use nodenomad_model::key::{Key, KeyRange};
 
 /// Adjacent parts are merged while their total size is at most this.
 const MERGE_MAX_BYTES: u64 = 8 << 20;
@@ -74,11 +75,11 @@ fn push_uncovered(ranges: &mut Vec<PlannedRange>, from: &Key, to: &Key, boundari
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use nodenomad_model::clock::time::Timestamp;
     use proptest::prelude::*;
 
+    use super::*;
     use crate::manifest::user_key_bounds;
-    use nodenomad_model::time::Timestamp;
 
     fn key(number: u8) -> Key {
         Key::from_name(&[b'a' + number]).unwrap()

@@ -2,9 +2,8 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use nodenomad_model::data::key::{Key, KeyError, KeyRange};
 use serde::{Deserialize, Serialize};
-
-use nodenomad_model::key::{Key, KeyError, KeyRange};
 
 /// A non-empty prefix of the user keys in database 0. It is stored in base64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

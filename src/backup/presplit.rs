@@ -9,16 +9,16 @@
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use nodenomad_client::{Client, Error};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::schedule::balance::boundary::shorten;
+use nodenomad_model::schedule::shard_size::{self, SMALL_SPLIT_BYTES, SizeFacts};
+use nodenomad_model::schedule::sizing::SHARDS_MAX;
+use nodenomad_net::wire::{ShardSplit, admin_request};
 use tokio::time::{sleep, timeout};
 
 use super::manifest::BackupPart;
 use super::restore::KeyMapping;
-use nodenomad_client::{Client, Error};
-use nodenomad_model::balance::boundary::shorten;
-use nodenomad_model::key::Key;
-use nodenomad_model::shard_size::{self, SMALL_SPLIT_BYTES, SizeFacts};
-use nodenomad_model::sizing::SHARDS_MAX;
-use nodenomad_net::wire::{ShardSplit, admin_request};
 
 /// The number of splits that run concurrently.
 const CONCURRENT_SPLITS: usize = 8;
@@ -104,10 +104,10 @@ async fn split_at(client: &Client, at: &Key) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::clock::time::Timestamp;
     use proptest::prelude::*;
 
     use super::*;
-    use nodenomad_model::time::Timestamp;
 
     fn key(name: &str) -> Key {
         Key::from_name(name.as_bytes()).unwrap()

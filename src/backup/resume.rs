@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::TryStreamExt;
+use nodenomad_client::{Client, Error, StoredRow};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::may_have_pages;
+use nodenomad_model::data::key::{Key, KeyRange};
 
 use super::collections::CollectionHead;
-use nodenomad_client::{Client, Error, StoredRow};
-use nodenomad_model::collection::may_have_pages;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 
 /// While the cluster time is ahead, a restore writes a near expiry time as a TTL, which moves it by the write's latency.
 pub(super) const EXPIRY_TOLERANCE_MS: u64 = 2_000;

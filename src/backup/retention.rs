@@ -12,12 +12,13 @@
 
 use std::collections::BTreeSet;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::backup::LOG_KEEP_MAX_MS;
+
 use super::error::BackupError;
 use super::log::segment::{LogStore, Segment, contiguous_segments};
 use super::manifest::Manifest;
 use super::repository::{BackupState, Repository};
-use nodenomad_model::backup::LOG_KEEP_MAX_MS;
-use nodenomad_model::time::Timestamp;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;

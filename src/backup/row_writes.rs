@@ -3,17 +3,17 @@
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-
-use super::collections::{CollectionCopy, CollectionHead, FinalWrites, pages};
 use nodenomad_client::{Client, Error, Snapshot, StoredRow};
-use nodenomad_model::delete_record::revert_marker;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::span_of;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::shard::delete_record::revert_marker;
+use nodenomad_model::shard::txn::span_of;
 use nodenomad_model::wire::{Delete, Operation, Put, ReadSetEntry, Transaction, operation, read_set_entry};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
+
+use super::collections::{CollectionCopy, CollectionHead, FinalWrites, pages};
 
 /// A key is in the operation, in the read set, and in the receipt of a job.
 pub(crate) const KEY_COPIES: usize = 3;
@@ -83,7 +83,7 @@ impl RowWrites {
                 continue;
             };
             let mut copy = CollectionCopy::new(client, target.clone(), rng);
-            if nodenomad_model::collection::may_have_pages(&head.bytes) {
+            if nodenomad_model::data::collection::may_have_pages(&head.bytes) {
                 let mut old_pages = pages(then, &row.key, head.generation);
                 while let Some((number, page)) = old_pages.try_next().await? {
                     copy.add_page(number, page).await?;

@@ -8,13 +8,14 @@
 
 use std::iter::Peekable;
 
+use nodenomad_client::StoredRow;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_net::fault::{Knob, knob};
+
 use super::chunk::{ChunkError, ChunkReader};
 use super::error::{BackupError, Damage};
 use super::manifest::BackupPart;
 use super::repository::Repository;
-use nodenomad_client::StoredRow;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_net::fault::{Knob, knob};
 
 /// The maximum number of rows, and of bytes, in one batch.
 const BATCH_ROWS: usize = 4_096;

@@ -1,22 +1,22 @@
-//! Periodic progress reports of a backup or a restore to the cluster ([`nodenomad_model::backup_runs`]).
+//! Periodic progress reports of a backup or a restore to the cluster ([`nodenomad_model::metadata::backup_runs`]).
 //!
 //! Reports are best effort, and are sent by a background task: a slow or failed report never affects the run.
 
 use std::time::Duration;
 
+use nodenomad_client::{Client, Error};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::backup_runs::REPORT_INTERVAL_MS;
+use nodenomad_model::shard::txn::span_of;
+use nodenomad_model::wire::{BackupRun, BackupRunKind, BackupRunState};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::{BackupRunReport, backup_request};
+use nodenomad_node::meta::controller::backups::TEXT_MAX_BYTES;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::history_hold::send_backup_request;
-use nodenomad_client::{Client, Error};
-use nodenomad_model::backup_runs::REPORT_INTERVAL_MS;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::txn::span_of;
-use nodenomad_model::wire::{BackupRun, BackupRunKind, BackupRunState};
-use nodenomad_net::exec::Exec;
-use nodenomad_net::wire::{BackupRunReport, backup_request};
-use nodenomad_node::meta::controller::backups::TEXT_MAX_BYTES;
 
 /// How long the end of a run waits for its last report.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);

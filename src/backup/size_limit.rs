@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::{Client, Error, Snapshot, StoredRow};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::class::{Classes, PrefixClass};
+use nodenomad_model::reason;
 use tokio::time::timeout;
 
 use super::row_writes::unless_expired;
-use nodenomad_client::{Client, Error, Snapshot, StoredRow};
-use nodenomad_model::class::{Classes, PrefixClass};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::reason;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 
 /// A prefix that does not evict can exceed its limit by the limit divided by this number, and so can its backup.
 const OVERSHOOT_DIVISOR: u64 = 10;

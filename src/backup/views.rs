@@ -9,14 +9,15 @@
 //! - After a restore, a view equals its query and counts no row twice: guarded by
 //!   `cluster::views::a_restore_rebuilds_views`.
 
-use super::manifest::StoredView;
 use nodenomad_client::{Client, Error};
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::{Kind, Plan, Span};
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_model::data::key::{Database, KeyRange};
+use nodenomad_model::jobs::bulk::{Kind, Plan, Span};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::{View, ViewQuery};
+
+use super::manifest::StoredView;
 
 impl StoredView {
     /// The range of the view's rows.

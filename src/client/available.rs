@@ -4,17 +4,18 @@
 //! not have yet. They report it as [`Error::Unknown`], because existing callers already handle a write that may take
 //! effect later. [`Error::accepted_copies`] recognizes that case. The [`crate::types`] return a [`WriteState`] instead.
 
-use super::error::{Cause, Error};
-use super::kv::Client;
-use super::write::WriteOutcome;
-use nodenomad_model::class::Writes;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::class::Writes;
 use nodenomad_model::reason::{ACCEPTED, Reason};
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Operation, Refusal, operation};
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{AcceptResult, AcceptState, AvailableWrite, DeadLetterReason, FailureCode};
+
+use super::error::{Cause, Error};
+use super::kv::Client;
+use super::write::WriteOutcome;
 
 /// How far a successful write has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,6 +16,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::wire::{Operation, operation};
+use nodenomad_net::compile_once;
+use nodenomad_net::fault::{Knob, knob};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -23,12 +29,6 @@ use super::effects::Effects;
 use super::error::{Cause, Error};
 use super::kv::{self, Client};
 use super::write::WriteOutcome;
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Database, Key};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Operation, operation};
-use nodenomad_net::compile_once;
-use nodenomad_net::fault::{Knob, knob};
 
 /// Maximum number of operations in one write.
 pub const WRITE_OPERATIONS_MAX: usize = 256;

@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::wire::Operation;
 
 use super::available::{WriteState, to_available};
 use super::batch::{BatchOperation, WRITES_IN_FLIGHT_MAX, split_into_parts};
 use super::error::{Cause, Error, ErrorOutcome};
 use super::kv::Client;
 use super::write::WriteOutcome;
-use nodenomad_model::key::Key;
-use nodenomad_model::wire::Operation;
 
 /// What became of one operation of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

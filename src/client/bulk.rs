@@ -1,23 +1,23 @@
-//! Gathers the catalog and the caller's permissions for [`nodenomad_model::bulk::plan`].
+//! Gathers the catalog and the caller's permissions for [`nodenomad_model::jobs::bulk::plan`].
 //!
 //! All requests are reads that need no permission. The catalog lists the graphs and views in which the caller is
 //! allowed to read or write some key, even if their definitions are hidden from the caller.
 
 use futures_util::future::{try_join, try_join_all};
-
-use super::error::{Cause, Error};
-use super::kv::Client;
-use nodenomad_model::access::{Permissions, Rule, Verb};
-use nodenomad_model::bulk::{self, Catalog, Plan, Refusal, Request};
-use nodenomad_model::fence::Fences;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::jobs::bulk::{self, Catalog, Plan, Refusal, Request};
+use nodenomad_model::metadata::access::{Permissions, Rule, Verb};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::shard::fence::Fences;
 use nodenomad_model::wire::Guard;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{
     AccessRequest, AccessWhy, CatalogRequest, FailureCode, access_request, admin_request,
 };
+
+use super::error::{Cause, Error};
+use super::kv::Client;
 
 impl Client {
     /// Plans an operation of several writes. Changes nothing.

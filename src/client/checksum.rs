@@ -1,14 +1,15 @@
 //! The checksum of a key range at a timestamp, added up over the shards that hold the range.
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::checksum::Checksum;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_net::wire::{ChecksumRequest, reply, request};
+
 use super::error::Error;
 use super::kv::{Client, unexpected_response};
 use super::map::{ClusterMap, Route};
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
-use nodenomad_model::checksum::Checksum;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{ChecksumRequest, reply, request};
 
 impl Client {
     /// Returns the checksum of the rows that [`Snapshot::stored`](crate::Snapshot::stored) returns for the

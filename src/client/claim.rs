@@ -1,12 +1,13 @@
-//! Writes to prefixes that are reserved for one component, such as a graph. [`nodenomad_model::fence`] describes the
+//! Writes to prefixes that are reserved for one component, such as a graph. [`nodenomad_model::shard::fence`] describes the
 //! protocol.
 
 use std::sync::Arc;
 
+use nodenomad_model::shard::fence::claim;
+use nodenomad_model::wire::Owner;
+
 use super::error::{Error, Reason};
 use super::kv::Client;
-use nodenomad_model::fence::claim;
-use nodenomad_model::wire::Owner;
 
 impl Client {
     /// Returns a clone of this client whose writes and commits may change the keys of `owner`. If `since` is not 0, they

@@ -1,4 +1,4 @@
-//! Reads and changes the data classes of key prefixes. [`nodenomad_model::class`] defines them.
+//! Reads and changes the data classes of key prefixes. [`nodenomad_model::metadata::class`] defines them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,21 +6,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
+use nodenomad_model::data::collection::stream::Stream;
+use nodenomad_model::data::collection::{Collection, Kind, PageNumber, Pages};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::class::{Classes, Reads, Writes};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{
+    AdminReply, ClassChange, ClassProgress, MapRequest, RequestContext, admin_request, reply, request,
+};
 use tokio::time::{Instant, sleep};
 
 use super::error::{Cause, Error};
 use super::kv::{Client, Consistency, ReadOptions};
 use super::range::{ListedKey, RangeQuery};
 use super::tier_change::Affected;
-use nodenomad_model::class::{Classes, Reads, Writes};
-use nodenomad_model::collection::stream::Stream;
-use nodenomad_model::collection::{Collection, Kind, PageNumber, Pages};
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{
-    AdminReply, ClassChange, ClassProgress, MapRequest, RequestContext, admin_request, reply, request,
-};
 
 /// Interval between the checks of a client that waits for a class.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -13,6 +13,25 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use futures_util::TryFutureExt;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::metadata::class::Classes;
+use nodenomad_model::reason::{Reason, recognize};
+use nodenomad_model::requests::admission::{CallerId, TrafficClass};
+use nodenomad_model::version::SUPPORTED;
+use nodenomad_model::wire::FenceMark;
+use nodenomad_net::compile_once;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::future::boxed;
+use nodenomad_net::happy_eyeballs::first_of;
+use nodenomad_net::kind;
+use nodenomad_net::relay::CallPath;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::rpc::{CallError, Caller};
+use nodenomad_net::transport::{Address, Transport};
+use nodenomad_net::wire::{
+    MapReply, MapRequest, Reply, Request, RequestContext, RequestOrigin, reply, request,
+};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -28,25 +47,6 @@ use super::request_queue::ClientQueues;
 use super::retry::{ATTEMPT_MS, AttemptError, Progress};
 use super::session::Session;
 use super::warnings::Warnings;
-use nodenomad_model::admission::{CallerId, TrafficClass};
-use nodenomad_model::class::Classes;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::reason::{Reason, recognize};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::SUPPORTED;
-use nodenomad_model::wire::FenceMark;
-use nodenomad_net::compile_once;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::future::boxed;
-use nodenomad_net::happy_eyeballs::first_of;
-use nodenomad_net::kind;
-use nodenomad_net::relay::CallPath;
-use nodenomad_net::rng::Rng;
-use nodenomad_net::rpc::{CallError, Caller};
-use nodenomad_net::transport::{Address, Transport};
-use nodenomad_net::wire::{
-    MapReply, MapRequest, Reply, Request, RequestContext, RequestOrigin, reply, request,
-};
 
 /// Default timeout of an operation, in milliseconds.
 pub const TIMEOUT_DEFAULT_MS: u64 = 10_000;

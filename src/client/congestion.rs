@@ -20,15 +20,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until, timeout_at};
-
-use nodenomad_model::admission::{CallerId, SendWindow};
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::requests::admission::{CallerId, SendWindow};
 use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 use nodenomad_net::rpc::ServeLimits;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{Consistency, ReadOptions, request};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Maximum number of windows of one client. Further flows are limited only by their connection.
 const WINDOWS_MAX: usize = 4096;

@@ -15,6 +15,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::requests::text;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Identity, IdentityError, Peer, Validity, pem};
+use nodenomad_net::rng::Rng;
+use nodenomad_net::transport::quic::{BindError, QuicTransport, Security};
+use nodenomad_net::transport::{Address, Transport};
 use serde::{Deserialize, Serialize};
 
 use super::cert_renewal::RenewingTransport;
@@ -22,12 +28,6 @@ use super::cluster::Options;
 use super::error::Error;
 use super::kv::Client;
 use super::private_file;
-use nodenomad_model::text;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::identity::{Identity, IdentityError, Peer, Validity, pem};
-use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::quic::{BindError, QuicTransport, Security};
-use nodenomad_net::transport::{Address, Transport};
 
 /// Maximum number of endpoints in a context.
 pub const ENDPOINTS_MAX: usize = 64;

@@ -7,12 +7,12 @@
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryStreamExt, future};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_net::compile_once;
 
 use super::error::{Cause, Error};
 use super::kv::{Client, ReadOptions};
 use super::range::RangeQuery;
-use nodenomad_model::key::KeyRange;
-use nodenomad_net::compile_once;
 
 /// The number of scans that run at once.
 const TASKS_MAX: usize = 4;

@@ -1,10 +1,26 @@
-//! Starts, follows and controls data jobs ([`nodenomad_model::data_job`]), and reads the catalog.
+//! Starts, follows and controls data jobs ([`nodenomad_model::jobs::data_job`]), and reads the catalog.
 //!
 //! Every request here is idempotent. A job continues when its client goes away.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::jobs::data_job::wire::jobs_request::Body;
+use nodenomad_model::jobs::data_job::wire::{
+    CutRange, GetJob, JobError, JobsReply, JobsRequest, ListJobs, ListKeptKeys, OrderJob, StartJob,
+};
+use nodenomad_model::jobs::data_job::{
+    CALLER_LEASE_MS, DataJob, JobClaim, JobOrder, JobRequest, JobState, JobStatus,
+};
+use nodenomad_model::reason::Reason;
+use nodenomad_model::wire::{CredentialRecord, Owner};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{
+    AdminRequest, CatalogReply, CatalogRequest, FailureCode, Reply, RestoredCredentials, request,
+};
 use tokio::time::{Instant, sleep};
 
 use super::effects::Effects;
@@ -12,22 +28,6 @@ use super::error::{Cause, Error, describe_step};
 use super::kv::{Client, unexpected_response};
 use super::retry::RetryKind;
 use super::schema::SchemaError;
-use nodenomad_model::data_job::wire::jobs_request::Body;
-use nodenomad_model::data_job::wire::{
-    CutRange, GetJob, JobError, JobsReply, JobsRequest, ListJobs, ListKeptKeys, OrderJob, StartJob,
-};
-use nodenomad_model::data_job::{
-    CALLER_LEASE_MS, DataJob, JobClaim, JobOrder, JobRequest, JobState, JobStatus,
-};
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
-use nodenomad_model::reason::Reason;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{CredentialRecord, Owner};
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{
-    AdminRequest, CatalogReply, CatalogRequest, FailureCode, Reply, RestoredCredentials, request,
-};
 
 /// A job that a request has created, found or planned.
 #[doc(hidden)]

@@ -6,6 +6,11 @@
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_model::data::key::{Database, KeyRange};
+use nodenomad_model::jobs::bulk::{Action, Kind, Operation, Plan, Request};
+use nodenomad_model::jobs::data_job::wire::Range;
+use nodenomad_model::jobs::data_job::{DataJob, JobKind, JobRequest, JobState, JobStatus};
+use nodenomad_model::metadata::access::Verb;
 
 use super::batch::BatchOperation;
 use super::effects::Effects;
@@ -13,11 +18,6 @@ use super::error::Error;
 use super::kv::Client;
 use super::range::{ListedKey, RangeQuery};
 use super::schema::SchemaError;
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::{Action, Kind, Operation, Plan, Request};
-use nodenomad_model::data_job::wire::Range;
-use nodenomad_model::data_job::{DataJob, JobKind, JobRequest, JobState, JobStatus};
-use nodenomad_model::key::{Database, KeyRange};
 
 /// Decides whether a deletion may go on without waiting for its pending deletes, whose keys have this number and size.
 #[doc(hidden)]

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::error::Error;
-use super::kv::{self, Client};
-use super::retry::{Retry, RetryKind};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::trace_parent::TraceParent;
+use nodenomad_model::requests::trace_parent::TraceParent;
 use nodenomad_net::wire::{
     DebugReply, DebugRequest, Profile, ProfileQuery, RequestContext, SlowQuery, SlowRequest, debug_request,
     reply, request,
 };
+
+use super::error::Error;
+use super::kv::{self, Client};
+use super::retry::{Retry, RetryKind};
 
 impl Client {
     /// Returns a clone of this client whose requests belong to a trace. If the trace is sampled, the members record

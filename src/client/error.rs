@@ -9,11 +9,10 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
+use nodenomad_model::data::key::KeyError;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::KeyError;
 use nodenomad_model::reason::recognize;
-use nodenomad_model::txn::TransactionName;
+use nodenomad_model::shard::txn::TransactionName;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::error_chain;

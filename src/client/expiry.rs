@@ -12,6 +12,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::clock::cluster_time::{PendingStep, check_expiry};
+use nodenomad_model::data::collection::field_expiry;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::reason;
+use nodenomad_model::wire::{Check, Increment, Operation, Put, Transaction, operation};
+use nodenomad_net::wire::{AvailableWrite, FailureCode, available_write};
 use tokio::time::Instant;
 
 use super::available::{WriteState, accepted_error};
@@ -19,13 +26,6 @@ use super::error::{Cause, Error};
 use super::kv::{self, Cas, Client, Expected, FoundRow, ReadOptions, ttl_to_ms};
 use super::retry::{Retry, RetryKind};
 use super::write::WriteOutcome;
-use nodenomad_model::cluster_time::{PendingStep, check_expiry};
-use nodenomad_model::collection::field_expiry;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::reason;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::{Check, Increment, Operation, Put, Transaction, operation};
-use nodenomad_net::wire::{AvailableWrite, FailureCode, available_write};
 
 impl FoundRow {
     /// The key's own expiry time. The row of a hash expires earlier if all its fields do.

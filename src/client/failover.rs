@@ -26,6 +26,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::Either;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::compile_once;
+use nodenomad_net::happy_eyeballs::first_of;
+use nodenomad_net::kind;
+use nodenomad_net::wire::{AwaitLeader, AwaitLeaderReply, MapRequest, Reply, reply, request};
 use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -33,12 +39,6 @@ use super::cluster::Cluster;
 use super::congestion::{Flow, release_at};
 use super::error::Cause;
 use super::retry::{ATTEMPT_MS, AttemptError, Progress, Retry};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_net::compile_once;
-use nodenomad_net::happy_eyeballs::first_of;
-use nodenomad_net::kind;
-use nodenomad_net::wire::{AwaitLeader, AwaitLeaderReply, MapRequest, Reply, reply, request};
 
 /// How long a member can leave all requests unanswered before the client asks a voter about it.
 const SILENCE: Duration = Duration::from_millis(100);

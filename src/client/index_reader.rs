@@ -9,13 +9,13 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use futures_util::TryStreamExt;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_net::compile_once;
 
 use super::error::Error;
 use super::kv::Client;
 use super::range::{RangeQuery, Row};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::compile_once;
 
 pub use nodenomad_schema::{
     IndexChoice, IndexLookup, IndexRequest, Interval, OrderedLookup, SortKey, intervals_of, prefix_of,

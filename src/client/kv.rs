@@ -10,6 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key, VALUE_MAX_BYTES};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::wire::{self, Operation, condition, operation};
+use nodenomad_net::compile_once;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::wire::{self as net, reply, request};
 
 use super::cluster::{Cluster, Options};
 use super::error::{Cause, Error};
@@ -18,13 +25,6 @@ use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
 use super::shared_get::Sharing;
 use super::write::WriteOutcome;
-use nodenomad_model::key::{Database, Key, VALUE_MAX_BYTES};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{self, Operation, condition, operation};
-use nodenomad_net::compile_once;
-use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::wire::{self as net, reply, request};
 
 /// Maximum number of additional keys in one get request.
 const KEYS_MAX: usize = 1024;

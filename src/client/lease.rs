@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::class::{Storage, Writes};
+use nodenomad_model::reason::{CLASS_FORBIDS, fill};
+use nodenomad_model::requests::lock::ArgumentError;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use super::error::{Cause, Error, describe_step};
 use super::kv::Client;
-use nodenomad_model::class::{Storage, Writes};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::lock::ArgumentError;
-use nodenomad_model::reason::{CLASS_FORBIDS, fill};
 
 /// The pause before a failed request for a lease is repeated.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(250);

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-
-use nodenomad_model::admission::CallerId;
-use nodenomad_model::class::Classes;
-use nodenomad_model::cluster_time::PendingStep;
+use nodenomad_model::clock::cluster_time::PendingStep;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::class::Classes;
+use nodenomad_model::requests::admission::CallerId;
 use nodenomad_model::wire::Identity;
 use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, RequestContext, request};
 

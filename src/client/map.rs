@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nodenomad_model::class::Classes;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::NodeState;
+use nodenomad_model::metadata::class::Classes;
+use nodenomad_model::metadata::map::NodeState;
 use nodenomad_model::wire::{ReplicaRole, RestoreRecord, ShardRecord};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{MapPlacement, MapReply};
@@ -41,7 +41,7 @@ pub struct Member {
     pub address: Address,
     /// The address of the member's HTTP listener.
     pub http: String,
-    /// The member's failure zone, or `REGION/ZONE` if it has a region. See [`nodenomad_model::locality`].
+    /// The member's failure zone, or `REGION/ZONE` if it has a region. See [`nodenomad_model::metadata::locality`].
     pub zone: String,
     /// The member's weight, which determines its relative share of the replicas.
     pub weight: u32,

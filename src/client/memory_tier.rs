@@ -14,6 +14,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::metadata::class::Storage;
+use nodenomad_model::reason::MEMORY_FULL;
+use nodenomad_model::shard::evaluate::OPERATIONS_MAX;
+use nodenomad_model::shard::tier::unsupported;
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::{self, Operation, Refusal};
+use nodenomad_net::compile_once;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::wire::{
+    FailureCode, MemoryReply, MemoryRequest, MemoryResult, MemoryStatus, MemoryVerdict, reply, request,
+};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -25,20 +39,6 @@ use super::request_queue::{Entry, Sender, WriteResult};
 use super::retry::{Retry, RetryKind};
 use super::routing::{ReplicaChoice, ShardResponse};
 use super::write::WriteOutcome;
-use nodenomad_model::class::Storage;
-use nodenomad_model::evaluate::OPERATIONS_MAX;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::reason::MEMORY_FULL;
-use nodenomad_model::tier::unsupported;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::operation::Change;
-use nodenomad_model::wire::{self, Operation, Refusal};
-use nodenomad_net::compile_once;
-use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::wire::{
-    FailureCode, MemoryReply, MemoryRequest, MemoryResult, MemoryStatus, MemoryVerdict, reply, request,
-};
 
 /// Maximum size of the operations in one request, in bytes. A single operation may be larger.
 const REQUEST_BYTES: usize = 1 << 20;

@@ -117,7 +117,7 @@
 //! with the same client number would break this argument, so the number consists of 64 random bits.
 //!
 //! **Why an evicted outcome is always detected.** A shard returns *forgotten* when the identity's timestamp
-//! is older than the entries that the shard has evicted; see `model::dedup`. A write that is in doubt gets
+//! is older than the entries that the shard has evicted; see `model::shard::dedup`. A write that is in doubt gets
 //! this outcome only if the client is evicted during the retries. To avoid it on first attempts, the client
 //! fetches a server timestamp when it connects and after [`IDLE_MS`] without a response.
 //!
@@ -238,8 +238,10 @@ pub use lock::{Lock, LockGrant, LockOptions};
 pub use map::ClusterMap;
 #[doc(hidden)]
 pub use memory_tier::MemoryOutcome;
-pub use nodenomad_model::trace_parent::TraceParent;
-pub use nodenomad_model::txn::{ParseTransactionNameError, TransactionName};
+pub use nodenomad_model::requests::trace_parent::TraceParent;
+pub use nodenomad_model::shard::txn::{ParseTransactionNameError, TransactionName};
+
+pub use nodenomad_model::data::feed::{Change, ChangeKind, ChangeSet};
 pub use outbox::Overlay;
 pub use range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
 #[doc(hidden)]
@@ -255,9 +257,8 @@ pub use txn::{
 };
 #[doc(hidden)]
 pub use warnings::Warnings;
-pub use watch::Watch;
 
-pub use nodenomad_model::feed::{Change, ChangeKind, ChangeSet};
+pub use watch::Watch;
 
 #[cfg(test)]
 mod tests;

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+
 use super::error::Error;
 use super::kv::{Client, FoundRow, Meter, ReadOptions, Value};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 
 impl Client {
     /// Returns the value of each key, in the order of `keys`. The keys on disk are read from one fresh snapshot. The

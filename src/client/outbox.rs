@@ -6,17 +6,18 @@
 
 use std::collections::BTreeMap;
 
-use super::error::Error;
-use super::kv::{Client, FoundRow, unexpected_response, value_of};
-use super::retry::{Retry, RetryAction, RetryKind};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{
     AcceptRequest, AcceptResult, AvailableWrite, OutboxReply, OutboxRequest, reply, request,
 };
+
+use super::error::Error;
+use super::kv::{Client, FoundRow, unexpected_response, value_of};
+use super::retry::{Retry, RetryAction, RetryKind};
 
 /// A key as one node sees it: its replica, overlaid with its undelivered writes. It has no consistency guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]

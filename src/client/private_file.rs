@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use nodenomad_model::text;
+use nodenomad_model::requests::text;
 
 /// Maximum size of a file to read, in bytes. A context with three PEM blocks is about a tenth of this size.
 pub const FILE_MAX_BYTES: u64 = 64 * 1024;

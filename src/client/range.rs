@@ -22,17 +22,17 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::class::Storage;
+use nodenomad_net::wire::{self as net, reply, request};
 
 use super::error::{Cause, Error};
 use super::kv::{self, Client, Consistency, ReadOptions};
 use super::map::{ClusterMap, Route};
 use super::retry::{Retry, RetryKind};
-use nodenomad_model::class::Storage;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{self as net, reply, request};
 
 /// Maximum number of rows in one page. A page has fewer rows if they fill a frame.
 pub const PAGE_ROWS_MAX: u32 = 4096;

@@ -1,4 +1,4 @@
-//! Sends the requests that recover shards without a quorum ([`nodenomad_model::recovery`]). All are idempotent.
+//! Sends the requests that recover shards without a quorum ([`nodenomad_model::jobs::recovery`]). All are idempotent.
 
 use super::error::Error;
 use super::kv::{Client, unexpected_response};

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::requests::lock::{check_ttl, holder_of};
 use tokio::time::Instant;
 
 use super::error::Error;
 use super::kv::{Cas, Client, Expected, PutOptions};
 use super::lease::{Lease, LeaseLost, Leased};
 use super::txn::Txn;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::lock::{check_ttl, holder_of};
 
 /// A key that a background task keeps alive. Dropping it deletes the key in the background.
 #[must_use = "dropping a registration deletes its key"]

@@ -15,18 +15,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::requests::shared_write::SHARED_WRITES_MAX;
+use nodenomad_model::wire::{self, Operation, Write};
+use nodenomad_net::wire::{MemoryResult, Row};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::Error;
 use super::retry::AttemptError;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::shared_write::SHARED_WRITES_MAX;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{self, Operation, Write};
-use nodenomad_net::wire::{MemoryResult, Row};
 
 /// Maximum number of operations in one queue. Further operations are sent on their own.
 const QUEUED_MAX: usize = 8192;

@@ -7,6 +7,10 @@
 use std::sync::Arc;
 
 use futures_util::TryFutureExt;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{FailureCode, Reply, reply, request};
 use tokio::time::Instant;
 
 use super::cluster::{Cluster, body_of};
@@ -14,10 +18,6 @@ use super::error::{Cause, Error};
 use super::failover::Attempt;
 use super::map::{ClusterMap, Route};
 use super::retry::{AttemptError, Retry, RetryAction};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{FailureCode, Reply, reply, request};
 
 /// The shard map is refreshed after this many failed attempts of one operation, whatever their cause.
 const MAP_REFRESH_ATTEMPTS: usize = 3;

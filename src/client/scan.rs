@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::ShardId;
+use nodenomad_net::wire::{self as net, reply, request};
+use nodenomad_query::{Groups, OBSERVE, Observations, Program, ScannedRow};
 
 use super::error::Error;
 use super::kv::{self, Client, ReadOptions};
 use super::map::{ClusterMap, Route};
 use super::retry::{Retry, RetryKind};
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_net::wire::{self as net, reply, request};
-use nodenomad_query::{Groups, OBSERVE, Observations, Program, ScannedRow};
 
 /// Maximum number of ranges in one request.
 const REQUEST_RANGES_MAX: usize = 1024;

@@ -15,15 +15,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use nodenomad_model::admission::CallerId;
-use nodenomad_model::dedup::WINDOW_MAX;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::requests::admission::CallerId;
+use nodenomad_model::shard::dedup::WINDOW_MAX;
 use nodenomad_model::wire::Identity;
 use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Writes that one client may have in progress for one shard.
 pub const IN_FLIGHT_MAX: usize = WINDOW_MAX as usize / 2;

@@ -32,6 +32,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{Get, GetReply, KeyShards, Reply, Row, reply, request};
 use tokio::time::Instant;
 
 use super::cluster::Cluster;
@@ -43,10 +47,6 @@ use super::request_queue::{
 };
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{Get, GetReply, KeyShards, Reply, Row, reply, request};
 
 /// After a shared request has timed out, a get with less time left gets that error instead of sending its own request.
 const OWN_REQUEST_MIN: Duration = Duration::from_millis(10);

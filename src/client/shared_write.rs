@@ -41,6 +41,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::requests::shared_write::is_shareable;
+use nodenomad_model::wire::{self, Identity, Operation, Outcome, Refusal, Write, outcome};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{FailureCode, Reply, SharedWrites, WriteRequest, reply, request};
 use tokio::time::{Instant, timeout_at};
 
 use super::cluster::Cluster;
@@ -53,13 +60,6 @@ use super::request_queue::{
 };
 use super::retry::{ATTEMPT_MS, AttemptError, Retry, RetryKind};
 use super::routing::{ReplicaChoice, SUSPECT_TIMEOUT_DIVISOR};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::shared_write::is_shareable;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{self, Identity, Operation, Outcome, Refusal, Write, outcome};
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{FailureCode, Reply, SharedWrites, WriteRequest, reply, request};
 
 /// How long after its deadline a caller still waits for the result of its attempt, which ends by that deadline. Without
 /// the result, it could not tell that the request was never sent.

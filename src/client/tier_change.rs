@@ -3,6 +3,11 @@
 
 use std::time::Duration;
 
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::{Class, Classes, PrefixClass, Storage};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{ClassChange, ClassReply, TierRequest, admin_request, reply, request};
 use tokio::time::{Instant, sleep};
 
 use super::error::{Cause, Error};
@@ -10,11 +15,6 @@ use super::kv::{Client, unexpected_response};
 use super::map::Route;
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::{Class, Classes, PrefixClass, Storage};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{ClassChange, ClassReply, TierRequest, admin_request, reply, request};
 
 /// How long the client waits for a shard that makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,18 +5,18 @@
 //! for new versions; see [`super::watch`] for that.
 
 use futures_util::stream::{self, BoxStream, StreamExt};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::VersionQuery;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
+use nodenomad_model::shard::evaluate::from_row;
+use nodenomad_net::wire::{KeyVersion, VersionsRequest, reply, request};
 
 use super::error::Error;
 use super::kv::{Client, unexpected_response};
 use super::map::{ClusterMap, Route};
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
-use nodenomad_model::evaluate::from_row;
-use nodenomad_model::feed::VersionQuery;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{KeyVersion, VersionsRequest, reply, request};
 
 type Page = Vec<(Key, Version)>;
 

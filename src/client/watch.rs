@@ -1,7 +1,7 @@
 //! Watches: an ordered change feed for a key range, implemented with long polling.
 //!
 //! Each change is delivered exactly once, in timestamp order, and the changes of one write or transaction are
-//! delivered together. This holds across splits, migrations and member failures; [`nodenomad_model::feed`]
+//! delivered together. This holds across splits, migrations and member failures; [`nodenomad_model::data::feed`]
 //! explains how. Backpressure limits memory to one page or one transaction per shard, because nothing more is
 //! requested until that has been consumed.
 //!
@@ -15,6 +15,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, FuturesUnordered, Stream, StreamExt};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{Change, ChangeKind, ChangeMerger, ChangePage, ChangeSet};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::wire::{self as net, reply, request};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -24,11 +29,6 @@ use super::failover::Attempt;
 use super::kv::{Client, unexpected_response};
 use super::retry::{ATTEMPT_MS, AttemptError, Retry, RetryKind};
 use super::routing::ReplicaChoice;
-use nodenomad_model::feed::{Change, ChangeKind, ChangeMerger, ChangePage, ChangeSet};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{self as net, reply, request};
 
 /// How long a long poll waits on the server for a change.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,6 +10,13 @@
 
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::reason::Reason;
+use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{WriteRequest, reply, request};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
@@ -20,13 +27,6 @@ use super::retry::{AttemptError, Retry, RetryKind};
 use super::routing::{ReplicaChoice, ShardResponse};
 use super::session::Ticket;
 use super::shared_write::SharedWrite;
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::reason::Reason;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{WriteRequest, reply, request};
 
 /// How often a write follows a shard that is changing between the disk tier and the memory tier.
 const TIER_SWITCHES_MAX: u32 = 4;

@@ -5,6 +5,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use nodenomad_admin::access;
+use nodenomad_client::Client;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::access::directory::key_id;
+use nodenomad_net::identity::{key_hash, pem};
+use nodenomad_net::wire::AccessReply;
+use nodenomad_view::access::AffectedUser;
 
 use crate::cluster::context_file::Context;
 use crate::cluster::global::Global;
@@ -16,13 +23,6 @@ use crate::output::failure::CommandResult;
 use crate::output::format;
 use crate::output::ui::Ui;
 use crate::rescue;
-use nodenomad_admin::access;
-use nodenomad_client::Client;
-use nodenomad_model::access::Verb;
-use nodenomad_model::access::directory::key_id;
-use nodenomad_net::identity::{key_hash, pem};
-use nodenomad_net::wire::AccessReply;
-use nodenomad_view::access::AffectedUser;
 
 /// Check and enforce permissions
 #[derive(Debug, Subcommand)]

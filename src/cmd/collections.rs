@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use nodenomad_client::types::Observed;
 use nodenomad_client::{Client, Error, WriteState};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 

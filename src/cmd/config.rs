@@ -1,6 +1,12 @@
 //! `nomad config`: reads and changes cluster-wide settings.
 
 use clap::Subcommand;
+use nodenomad_admin::config::Change;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::config;
+use nodenomad_model::wire::SettingChange;
+use nodenomad_view::escape;
+use nodenomad_view::settings::{self, SettingView, views};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -8,12 +14,6 @@ use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
-use nodenomad_admin::config::Change;
-use nodenomad_model::config;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::SettingChange;
-use nodenomad_view::escape;
-use nodenomad_view::settings::{self, SettingView, views};
 
 /// Read and change cluster settings
 #[derive(Debug, Subcommand)]

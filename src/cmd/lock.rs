@@ -1,7 +1,7 @@
 //! `nomad lock`: runs a command while holding a distributed lock, implemented as a lease with a fencing
 //! token.
 //!
-//! The client library queues for the lock and renews it; [`nodenomad_model::lock`] describes how. This module ties the
+//! The client library queues for the lock and renews it; [`nodenomad_model::requests::lock`] describes how. This module ties the
 //! lifetime of the command to the lock. The command receives forwarded signals, and inherits `-c` and `-e` through its
 //! environment.
 //!
@@ -23,7 +23,7 @@ use std::time::Duration;
 use nodenomad_client::{
     BranchOperation, Branches, Client, Expected, Lock as HeldLock, LockGrant, LockOptions,
 };
-use nodenomad_model::lock::{LockKeys, PREFIX, TTL_MAX};
+use nodenomad_model::requests::lock::{LockKeys, PREFIX, TTL_MAX};
 use nodenomad_view::escape;
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
@@ -46,9 +46,9 @@ const TTL_MIN: Duration = Duration::from_secs(5);
 /// How long an interrupted waiter tries to leave the queue. After that, its place expires with the TTL.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The environment variables that are passed to the command.
-const NAME_VARIABLE: &str = nodenomad_model::script::VARIABLES[0];
-const HOLDER_VARIABLE: &str = nodenomad_model::script::VARIABLES[1];
-const FENCE_VARIABLE: &str = nodenomad_model::script::VARIABLES[2];
+const NAME_VARIABLE: &str = nodenomad_model::requests::script::VARIABLES[0];
+const HOLDER_VARIABLE: &str = nodenomad_model::requests::script::VARIABLES[1];
+const FENCE_VARIABLE: &str = nodenomad_model::requests::script::VARIABLES[2];
 
 /// Run a command while holding a distributed lock
 ///

@@ -1,5 +1,14 @@
 //! `nomad login`: exchanges a password or token for a client certificate, and saves it as a context.
 
+use nodenomad_client::login::{LoginError, login};
+use nodenomad_model::requests::text::BOM;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{
+    Identity, NodeKey, Peer, UserToken, certificate_expiry_ms, fingerprint, parse_subject, pem,
+};
+use nodenomad_net::transport::quic::{QuicTransport, Security};
+use nodenomad_net::transport::{Address, Transport};
+use nodenomad_net::wire::{LoginReply, LoginRequest, PasswordProof, TokenProof, login_request::Proof};
 use serde::Serialize;
 
 use crate::cluster::context_file::{Context, Contexts, ENDPOINTS_MAX, invalid_endpoint_message, is_endpoint};
@@ -9,15 +18,6 @@ use crate::input::secret_input::SecretReader;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::{format, table};
-use nodenomad_client::login::{LoginError, login};
-use nodenomad_model::text::BOM;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::identity::{
-    Identity, NodeKey, Peer, UserToken, certificate_expiry_ms, fingerprint, parse_subject, pem,
-};
-use nodenomad_net::transport::quic::{QuicTransport, Security};
-use nodenomad_net::transport::{Address, Transport};
-use nodenomad_net::wire::{LoginReply, LoginRequest, PasswordProof, TokenProof, login_request::Proof};
 
 /// The environment variable that can supply the token instead of stdin.
 const TOKEN_VARIABLE: &str = "NODENOMAD_USER_TOKEN";

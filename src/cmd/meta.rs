@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use nodenomad_client::Client;
-use nodenomad_model::key::{KeyRange, SYSTEM_PREFIX};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{KeyRange, SYSTEM_PREFIX};
 use nodenomad_net::wire::Row;
 use nodenomad_view::escape::{self, AsText};
 use serde::Serialize;

@@ -2,6 +2,14 @@
 
 use std::time::Duration;
 
+use nodenomad_client::Client;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::reason::Reason;
+use nodenomad_model::requests::text;
+use nodenomad_query::TEXT_MAX_BYTES;
+use nodenomad_query::json::parse_text;
+use nodenomad_sql::{self as sql, Budget, Parameters, QueryError, QueryOptions, QueryStats, Rows, Value};
+use nodenomad_view::humanize::counted;
 use serde_json::json;
 use serde_json::value::RawValue;
 use tokio::time::Instant;
@@ -15,14 +23,6 @@ use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::results::{ResultPrinter, report_warnings, syntax_failure};
 use crate::output::ui::Ui;
-use nodenomad_client::Client;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::reason::Reason;
-use nodenomad_model::text;
-use nodenomad_query::TEXT_MAX_BYTES;
-use nodenomad_query::json::parse_text;
-use nodenomad_sql::{self as sql, Budget, Parameters, QueryError, QueryOptions, QueryStats, Rows, Value};
-use nodenomad_view::humanize::counted;
 
 /// Query JSON values with a subset of SQL
 ///

@@ -8,9 +8,9 @@ use futures_util::{StreamExt, TryStreamExt};
 use nodenomad_backup::export::{Export, ExportOptions};
 use nodenomad_backup::history_hold::HistoryHoldGuard;
 use nodenomad_client::{Client, Consistency, RangeQuery, ReadOptions, Row};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
@@ -248,9 +248,10 @@ impl RowPrinter {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
-    use nodenomad_model::key::Key;
+    use nodenomad_model::data::key::Key;
+
+    use super::*;
 
     #[derive(Parser)]
     struct TestCli {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nodenomad_client::Client;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_view::advice::advice;
 use nodenomad_view::cluster::Health;

@@ -6,18 +6,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use super::channels::name_for_permissions;
 use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_client::schema::Schemas;
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::access::Verb;
-use nodenomad_model::admission::{CallerId, TrafficClass, address_id, user_id};
-use nodenomad_model::bulk::Catalog;
-use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
-use nodenomad_model::glob;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::jobs::bulk::Catalog;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::requests::admission::{CallerId, TrafficClass, address_id, user_id};
+use nodenomad_model::requests::glob;
+use nodenomad_model::shard::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::wire::{Operation, Owner, Transaction};
 use nodenomad_net::wire::{
     AcceptRequest, AcceptResult, AvailableWrite, Failure, FailureCode, ListenersReply, OnBehalfOf,
@@ -26,6 +24,8 @@ use nodenomad_net::wire::{
 use nodenomad_node::audit::AuditOutcome;
 use nodenomad_node::meta::token_use::TokenHold;
 use nodenomad_node::serve::{GatewayCaller, NodeRequestHandler, ReadPurpose, RequiredPermission};
+
+use super::channels::name_for_permissions;
 
 /// The time limit of one read or write. Clients such as redis-py give up after 5 s and send the request again, which
 /// could apply a write twice, so the gateway must answer first.
@@ -143,7 +143,7 @@ impl Caller {
     }
 
     /// Whether a removal that has found nothing to remove must still write its key
-    /// ([`nodenomad_model::delete_record`]). A key that `exists` can lack the element only because of a history cut.
+    /// ([`nodenomad_model::shard::delete_record`]). A key that `exists` can lack the element only because of a history cut.
     pub fn records_removal(&self, key: &Key, exists: bool) -> bool {
         let (cluster, keys) = (self.0.requests.view.current(), KeyRange::of(key));
         let may_lack_holds = self.0.requests.shards.parts().may_lack_holds.load(Ordering::Relaxed);

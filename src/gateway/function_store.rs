@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use super::caller::{Caller, OPERATION_TIMEOUT};
 use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_client::{Client, Error, ReadOptions, Txn};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::wire::{Failure, request};
 use nodenomad_node::audit::AuditOutcome;
 use nodenomad_node::serve::function_rows::{self, catalog_key, digest, digest_key};
 use nodenomad_node::serve::{NodeRequestHandler, RequiredPermission};
+
+use super::caller::{Caller, OPERATION_TIMEOUT};
 
 /// Reads and changes the catalog.
 pub struct FunctionStore {

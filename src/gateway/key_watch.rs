@@ -4,11 +4,10 @@
 //! Keys of the memory tier are not reported.
 
 use futures_util::{FutureExt, StreamExt};
-
 use nodenomad_client::{Change, Client, Error, Watch};
-use nodenomad_model::feed::ChangeKind;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::ChangeKind;
+use nodenomad_model::data::key::{Key, KeyRange};
 
 /// The number of changes from which a batch takes no further transaction.
 const BATCH_CHANGES: usize = 1024;

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-
 use nodenomad_client::local_node::{LocalNode, RequestHandler};
 use nodenomad_client::{Client, Options};
-use nodenomad_model::class::Classes;
-use nodenomad_model::cluster_time::PendingStep;
+use nodenomad_model::clock::cluster_time::PendingStep;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::class::Classes;
 use nodenomad_net::compile_once;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;

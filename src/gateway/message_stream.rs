@@ -17,6 +17,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_node::pubsub::{CHANNEL_MAX_BYTES, CHANNELS_MAX, Delivery};
+use nodenomad_node::serve::RequiredPermission;
+use nodenomad_node::server::NodeHandle;
 use tokio::sync::{Notify, mpsc};
 
 use super::caller::Caller;
@@ -24,11 +29,6 @@ use super::keyspace_events::subscribers::{EventSink, EventSubscribers, EventSubs
 use super::mailbox::{MailSize, Mailbox};
 use super::memory::{Budget, Reservation};
 use super::subscription::{SubscribeError, Subscription};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::Key;
-use nodenomad_node::pubsub::{CHANNEL_MAX_BYTES, CHANNELS_MAX, Delivery};
-use nodenomad_node::serve::RequiredPermission;
-use nodenomad_node::server::NodeHandle;
 
 /// A batch takes no further message once it has this size.
 const BATCH_BYTES: usize = 32 << 10;

@@ -14,12 +14,11 @@
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-
 use nodenomad_client::{Client, Error, Txn};
-use nodenomad_model::collection::may_have_pages;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::may_have_pages;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 
 /// A younger page can belong to a copy whose head is written last. Such a copy ends within 30 minutes.
 pub const PAGE_AGE_MIN_MS: u64 = 35 * 60 * 1000;

@@ -1,7 +1,7 @@
 //! Login tickets: signed, stateless proofs that a user has presented a password or token.
 //!
 //! A ticket names the credential and its creation time, and the node looks the credential up for every request. A
-//! revocation, a new password or a logout ([`nodenomad_model::access::logout`]) therefore ends the login. Verification
+//! revocation, a new password or a logout ([`nodenomad_model::metadata::access::logout`]) therefore ends the login. Verification
 //! needs no quorum.
 
 use std::time::Duration;

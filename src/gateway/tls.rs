@@ -32,6 +32,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_net::identity::gateway_ca::GatewayCa;
+use nodenomad_net::identity::{
+    CertificateLifetimes, Identity, IdentityError, KnownKeys, Peer, Validity, key_hash, peer_from_certificate,
+};
+use nodenomad_net::tls;
+use nodenomad_net::transport::{UNKNOWN_KEY, source_network};
+use nodenomad_node::meta::authority;
+use nodenomad_node::meta::metadata::MetaError;
+use nodenomad_node::serve::NodeRequestHandler;
+use nodenomad_node::server::NodeHandle;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
@@ -43,17 +54,6 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::operator_certificate::OperatorCertificate;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::identity::gateway_ca::GatewayCa;
-use nodenomad_net::identity::{
-    CertificateLifetimes, Identity, IdentityError, KnownKeys, Peer, Validity, key_hash, peer_from_certificate,
-};
-use nodenomad_net::tls;
-use nodenomad_net::transport::{UNKNOWN_KEY, source_network};
-use nodenomad_node::meta::authority;
-use nodenomad_node::meta::metadata::MetaError;
-use nodenomad_node::serve::NodeRequestHandler;
-use nodenomad_node::server::NodeHandle;
 
 /// The first byte of every TLS connection.
 pub const FIRST_BYTE: u8 = 0x16;

@@ -29,18 +29,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::join;
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::shard::txn::span_of;
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::read_set_entry::What;
+use nodenomad_model::wire::{Check, Condition, Operation, Put, ReadSetEntry, Transaction, condition};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::batches::{Batches, Results};
-use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::span_of;
-use nodenomad_model::wire::operation::Change;
-use nodenomad_model::wire::read_set_entry::What;
-use nodenomad_model::wire::{Check, Condition, Operation, Put, ReadSetEntry, Transaction, condition};
 
 /// The maximum number of writes in a shared commit.
 const WRITES_MAX: usize = 64;

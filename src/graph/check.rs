@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt};
+use nodenomad_client::{FoundRow, RangeQuery, Row};
+use nodenomad_model::data::key::Key;
 use serde::Serialize;
 
 use crate::element::{Edge, EdgeId, Element};
@@ -13,8 +15,6 @@ use crate::error::GraphError;
 use crate::graph::Graph;
 use crate::layout::{List, RowKey, key_of};
 use crate::snapshot::GraphSnapshot;
-use nodenomad_client::{FoundRow, RangeQuery, Row};
-use nodenomad_model::key::Key;
 
 /// The number of problems that a report describes.
 pub const EXAMPLES_MAX: usize = 10;

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::{Consistency, RangeQuery, ReadOptions, Row, Txn};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 
 use crate::element::{Element, validate_id};
 use crate::error::GraphError;
 use crate::graph::{Definition, Graph};
 use crate::layout::{RowKey, key_of};
-use nodenomad_client::{Consistency, RangeQuery, ReadOptions, Row, Txn};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 
 /// The maximum number of rows of a vertex's adjacency lists that one transaction removes.
 pub const DELETION_ROWS: usize = 2000;

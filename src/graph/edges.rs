@@ -6,6 +6,9 @@
 use std::collections::VecDeque;
 
 use futures_util::TryStreamExt;
+use nodenomad_client::ScanRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_query::{Aggregate, Grouping, Groups, Output, Program, ScannedRow};
 
 use crate::budget::Meter;
 use crate::element::{Direction, Edge, validate_id, validate_name};
@@ -13,9 +16,6 @@ use crate::error::GraphError;
 use crate::filter::Filter;
 use crate::layout::{EdgeKey, List, RowKey, decode_edge, key_of};
 use crate::snapshot::{GraphSnapshot, RowPages, document_of, rows_of, rows_output};
-use nodenomad_client::ScanRange;
-use nodenomad_model::key::KeyRange;
-use nodenomad_query::{Aggregate, Grouping, Groups, Output, Program, ScannedRow};
 
 /// The number of vertices in the largest batch of a read.
 pub(crate) const BATCH_MAX: usize = 4096;

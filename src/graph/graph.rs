@@ -12,6 +12,15 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use futures_util::{FutureExt, TryStreamExt};
+use nodenomad_client::schema::{ApplyOptions, GraphSchema, SchemaError, StoredSchema, Violation};
+use nodenomad_client::{BatchOperation, Client, Effects, Error, RangeQuery, Snapshot, Txn};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::reason::violation_in;
+use nodenomad_model::wire::Owner;
+use nodenomad_net::compile_once;
+use nodenomad_net::rounds::{Rounds, SharedFuture};
+use nodenomad_query::Value;
 use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 
@@ -20,15 +29,6 @@ use crate::element::{Edge, EdgeId, GraphOptions, Properties, Vertex, validate_na
 use crate::error::GraphError;
 use crate::layout::{Layout, RowKey};
 use crate::shared_scan::SharedScans;
-use nodenomad_client::schema::{ApplyOptions, GraphSchema, SchemaError, StoredSchema, Violation};
-use nodenomad_client::{BatchOperation, Client, Effects, Error, RangeQuery, Snapshot, Txn};
-use nodenomad_model::access::Verb;
-use nodenomad_model::reason::violation_in;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::Owner;
-use nodenomad_net::compile_once;
-use nodenomad_net::rounds::{Rounds, SharedFuture};
-use nodenomad_query::Value;
 
 /// How often a write reloads the schema before it gives up.
 const RELOADS_MAX: u32 = 5;

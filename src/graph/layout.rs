@@ -20,6 +20,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_model::data::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_query::json::{OBJECT_WEIGHT, VALUES_MAX};
 use serde_json::Value as Json;
 
 use crate::element::{
@@ -27,8 +29,6 @@ use crate::element::{
     validate_id, validate_name, validate_properties,
 };
 use crate::error::GraphError;
-use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
-use nodenomad_query::json::{OBJECT_WEIGHT, VALUES_MAX};
 
 /// The maximum length of a graph's prefix, in bytes.
 pub const PREFIX_MAX_BYTES: usize = 512;

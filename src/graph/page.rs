@@ -6,6 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::TryStreamExt;
+use nodenomad_client::ScanRange;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_query::{BinaryOp, Expr, Output, Program, ScannedRow};
 
 use crate::element::{Direction, Edge, Vertex, validate_id, validate_name};
 use crate::error::GraphError;
@@ -13,9 +16,6 @@ use crate::filter::Filter;
 use crate::layout::{List, RowKey, decode_edge, key_of};
 use crate::snapshot::{GraphSnapshot, document_of};
 use crate::vertices::Method;
-use nodenomad_client::ScanRange;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_query::{BinaryOp, Expr, Output, Program, ScannedRow};
 
 /// An index is in the order of its values, so a page must read and sort all matching entries. If their keys have more
 /// bytes than this, the page scans the graph instead.

@@ -14,13 +14,13 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use nodenomad_client::{Client, Scan, ScanRange};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::id::ShardId;
+use nodenomad_query::ScannedRow;
 use tokio::time::timeout;
 
 use crate::batches::{Batches, Results};
-use nodenomad_client::{Client, Scan, ScanRange};
-use nodenomad_model::id::ShardId;
-use nodenomad_model::time::Timestamp;
-use nodenomad_query::ScannedRow;
 
 /// The maximum number of callers of a shared scan. A node reads this many short ranges on the request's task. More
 /// would move the scan to another thread, which delays all its callers if the processors are busy.

@@ -8,6 +8,10 @@ use std::sync::Arc;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use nodenomad_client::{Error, ReadOptions, Scan, ScanPage, ScanRange, Snapshot};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_query::{Expr, Output, Program, ScannedRow, Value};
 use serde_json::Value as Json;
 
 use crate::budget::{Budget, Meter, ReadCounter};
@@ -16,10 +20,6 @@ use crate::error::GraphError;
 use crate::graph::{Definition, Graph, Header, Present};
 use crate::layout::Layout;
 use crate::shared_scan::ScanStart;
-use nodenomad_client::{Error, ReadOptions, Scan, ScanPage, ScanRange, Snapshot};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_query::{Expr, Output, Program, ScannedRow, Value};
 
 /// The number of vertices in the first batch of a read that may stop early.
 const FIRST_BATCH: usize = 32;

@@ -8,6 +8,13 @@ use std::fmt;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
+use nodenomad_client::index_reader::{
+    ENTRIES_MAX, IndexChoice, IndexRequest, KEYS_MAX_BYTES, OrderedLookup, OrderedStep, SortKey,
+};
+use nodenomad_client::{Error, ScanRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_net::compile_once;
+use nodenomad_query::{BinaryOp, Dialect, Expr, Output, Program, ScannedRow, Value};
 
 use crate::budget::Meter;
 use crate::edges::{BATCH_MAX, PARALLEL_SHARDS};
@@ -16,13 +23,6 @@ use crate::error::GraphError;
 use crate::filter::Filter;
 use crate::layout::{RowKey, decode_vertex, key_of};
 use crate::snapshot::{GraphSnapshot, Pages, document_of, rows_output};
-use nodenomad_client::index_reader::{
-    ENTRIES_MAX, IndexChoice, IndexRequest, KEYS_MAX_BYTES, OrderedLookup, OrderedStep, SortKey,
-};
-use nodenomad_client::{Error, ScanRange};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_net::compile_once;
-use nodenomad_query::{BinaryOp, Dialect, Expr, Output, Program, ScannedRow, Value};
 
 /// The maximum number of vertices that a cursor returns at a time.
 const PAGE_VERTICES: usize = 1024;

@@ -16,16 +16,16 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use nodenomad_client::{BranchOperation, Branches, Effects, Error, Expected, RangeQuery, ScanRange, Txn};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 
 use crate::blind_write::BlindWrite;
 use crate::element::{EDGE_MAX_BYTES, Edge, EdgeId, Element, Properties, Vertex, validate_id};
 use crate::error::GraphError;
 use crate::graph::{Definition, Graph, Header, Present};
 use crate::layout::{List, RowKey, encode_edge, encode_vertex};
-use nodenomad_client::{BranchOperation, Branches, Effects, Error, Expected, RangeQuery, ScanRange, Txn};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 
 /// The maximum number of vertices or edges in one transaction of a batch, and their approximate size.
 pub const CHUNK_ELEMENTS: usize = 1024;

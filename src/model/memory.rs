@@ -71,7 +71,7 @@ impl Budgets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::txn::BYTES_MAX;
+    use crate::shard::txn::BYTES_MAX;
 
     #[test]
     fn the_budgets_leave_a_fifth_of_the_limit_free() {

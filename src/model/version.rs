@@ -23,7 +23,7 @@
 //! retries.
 //!
 //! Each shard also has the version in its replicated state. The first log entry that carries a higher version
-//! raises it ([`super::evaluate`]). All replicas therefore switch behavior at the same log position, however
+//! raises it ([`super::shard::evaluate`]). All replicas therefore switch behavior at the same log position, however
 //! late each learns of the record.
 //!
 //! | crash | consequence |
@@ -37,7 +37,7 @@
 //!   `tests::upgrade_is_ready_when_all_members_support_the_next_version`,
 //!   `cluster::upgrade::the_version_rises_once_all_support_it`.
 //! - The version never decreases on any shard: guarded by
-//!   `model::evaluate::tests::shard_version_never_decreases`.
+//!   `model::shard::evaluate::tests::shard_version_never_decreases`.
 //! - A node that does not support the version cannot join, and stops if it encounters the version: guarded by
 //!   `cluster::upgrade::node_without_support_for_the_version_is_rejected`.
 //!

@@ -56,7 +56,7 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.net.Reply.recover")
         .boxed(".nodenomad.net.Reply.stop_evidence")
         .boxed(".nodenomad.net.Reply.key_space")
-        .extern_path(".nodenomad.data_job", "::nodenomad_model::data_job::wire")
+        .extern_path(".nodenomad.data_job", "::nodenomad_model::jobs::data_job::wire")
         .extern_path(".nodenomad.model", "::nodenomad_model::wire")
         .compile_fds(files)
 }

@@ -14,11 +14,10 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use nodenomad_model::requests::admission::{CallerId, FairQueue, Load, is_light};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-
-use nodenomad_model::admission::{CallerId, FairQueue, Load, is_light};
 
 /// A semaphore whose waiters take turns by caller.
 pub struct FairSemaphore(Mutex<State>);

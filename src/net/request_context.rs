@@ -1,8 +1,9 @@
 //! Conversions of [`RequestContext`], which accompanies a client request.
 
+use nodenomad_model::requests::admission::{CallerId, TrafficClass};
+use nodenomad_model::requests::trace_parent::TraceParent;
+
 use crate::wire::RequestContext;
-use nodenomad_model::admission::{CallerId, TrafficClass};
-use nodenomad_model::trace_parent::TraceParent;
 
 impl RequestContext {
     /// The trace that the request belongs to.

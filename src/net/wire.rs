@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use nodenomad_model::state::{MigrationState, NodeCondition, ReplicaState};
+use nodenomad_model::reports::state::{MigrationState, NodeCondition, ReplicaState};
 
 include!(concat!(env!("OUT_DIR"), "/nodenomad.net.rs"));
 

@@ -1,4 +1,4 @@
-//! Serves change feed (watch) requests for a shard by long polling. See [`nodenomad_model::feed`] for the
+//! Serves change feed (watch) requests for a shard by long polling. See [`nodenomad_model::data::feed`] for the
 //! contents of a response.
 //!
 //! A request waits until one of its keys changes or its timeout expires. The node keeps no state about the
@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::feed::{ChangePage, VersionPage, VersionQuery};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{ChangePage, VersionPage, VersionQuery};
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_net::wire::Consistency;
 use nodenomad_replication::raft::group::ConfirmError;
 use nodenomad_replication::replica::{ReadError, ReadRequest, Replica};

@@ -8,16 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::metadata::class::{PrefixClass, ShardUsage};
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_net::wire::{ClassCounts, MeasuredShard};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-
-use nodenomad_model::class::{PrefixClass, ShardUsage};
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{ClassCounts, MeasuredShard};
 
 /// Maximum number of keys that wait for renewal. A key that does not fit is renewed by its next read.
 pub const RENEWALS_MAX: usize = 4096;

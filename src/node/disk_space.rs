@@ -75,7 +75,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use nodenomad_machine::disk::Disk;
-use nodenomad_model::config::Settings;
+use nodenomad_model::metadata::config::Settings;
 use nodenomad_model::wire::{Write, operation};
 use nodenomad_net::exec::Exec;
 use nodenomad_store::{Store, StoreOptions};

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nodenomad_model::id::ShardId;
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::wire::{Direction, JobPhase, JobRecord};
 use nodenomad_replication::shards::Shards;
 use nodenomad_store::DigestPace;

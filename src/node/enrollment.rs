@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::member::{Bootstrap, Member, Seed, read_file, write_file};
-use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ReplicaId};
+use nodenomad_model::metadata::config::Settings;
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::identity::{Authority, Identity, IdentityError, NodeKey, Secrets, peer_from_certificate};
 use nodenomad_net::transport::Peer;

@@ -35,7 +35,7 @@ use std::time::Duration;
 use nodenomad_machine::histogram::Histogram;
 use nodenomad_machine::process::UsageSample;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::log_retention::LogAllowance;
+use nodenomad_model::schedule::log_retention::LogAllowance;
 use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, Point, fault, knob};

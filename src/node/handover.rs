@@ -1,7 +1,7 @@
 //! # Leadership transfer
 //!
 //! Transfers Raft leadership away from a node that is stopping, cannot serve, or serves much worse than another voter
-//! would. [`nodenomad_model::fitness`] decides when and to which voter, from what the node heartbeats report.
+//! would. [`nodenomad_model::schedule::fitness`] decides when and to which voter, from what the node heartbeats report.
 //!
 //! A stopping node transfers its leaderships immediately, several in parallel. Other transfers are separated by a pause,
 //! because each is an election and clients must find the new leader. If no voter qualifies, leadership stays. The rule
@@ -37,8 +37,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::iter;
-use nodenomad_model::fitness::{Defect, FitnessTracker, LedShard, Observation, Transfer, Voter};
 use nodenomad_model::id::{NodeId, ReplicaId};
+use nodenomad_model::schedule::fitness::{Defect, FitnessTracker, LedShard, Observation, Transfer, Voter};
 use nodenomad_model::wire::Member;
 use nodenomad_net::transport::IDLE_TIMEOUT_MS;
 use nodenomad_net::wire::SlowDisk;

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use nodenomad_machine::member::StopReason;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::incarnation::Incarnation;
+use nodenomad_model::metadata::incarnation::Incarnation;
 use nodenomad_net::kind;
 use nodenomad_net::peers::PeerHandshake;
 use nodenomad_net::rpc::Caller;

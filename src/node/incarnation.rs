@@ -68,7 +68,7 @@ use std::time::Duration;
 use nodenomad_machine::disk::{Disk, is_out_of_space};
 use nodenomad_machine::member::{read_file, write_file};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::incarnation::Incarnation;
+use nodenomad_model::metadata::incarnation::Incarnation;
 use nodenomad_net::exec::Exec;
 use nodenomad_wal as wal;
 use nodenomad_wal::{Wal, segment_end, segment_of, segment_start};

@@ -1,4 +1,4 @@
-//! Publishes whether this node can get each shard's requests committed ([`nodenomad_model::progress`]).
+//! Publishes whether this node can get each shard's requests committed ([`nodenomad_model::requests::commit_progress`]).
 //!
 //! This one verdict governs admission, streams, leadership and health. A node cannot tell whether it is cut off or the
 //! majority is down, so after the loss of a quorum, every node is isolated.
@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{Notify, watch};
 
-pub use nodenomad_model::progress::ISOLATED_AFTER;
-use nodenomad_model::progress::Verdict;
+pub use nodenomad_model::requests::commit_progress::ISOLATED_AFTER;
+use nodenomad_model::requests::commit_progress::Verdict;
 
 /// The node's latest verdict.
 #[derive(Default)]

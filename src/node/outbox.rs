@@ -8,14 +8,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
-
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::wire::Transaction;
 use nodenomad_net::wire::{
     AcceptResult, AvailableWrite, ClassChange, Failure, OutboxReply, OutboxStatus, outbox_request,
 };
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 
 /// What the node needs from its outbox.
 pub trait OutboxService: Send + Sync + 'static {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_model::map::Shard;
-use nodenomad_model::progress::Verdict;
+use nodenomad_model::metadata::map::Shard;
+use nodenomad_model::requests::commit_progress::Verdict;
 use nodenomad_replication::shards::Shards;
 use tokio::time::sleep;
 

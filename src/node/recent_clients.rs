@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use nodenomad_model::access::Directory;
+use nodenomad_model::metadata::access::Directory;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::ClientSeen;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Maximum number of tracked certificates. Further ones are ignored.
 const CLIENTS_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! Sampled counts of requests by shard and by the region that sent them, for [`nodenomad_model::workload`].
+//! Sampled counts of requests by shard and by the region that sent them, for [`nodenomad_model::schedule::workload`].
 //!
 //! Counts are kept for consecutive windows, and status reports carry the rates of the last complete window. The meta
 //! leader therefore needs no earlier report to know the rates.

@@ -51,11 +51,11 @@ pub struct NodeDeps {
     pub member: Member,
     /// The address at which other nodes reach this one: HOST:PORT.
     pub advertise: String,
-    /// The label of a [`nodenomad_model::locality::Locality`].
+    /// The label of a [`nodenomad_model::metadata::locality::Locality`].
     pub zone: String,
     /// `None` keeps the recorded weight.
     pub weight: Option<u32>,
-    /// The normalized [`nodenomad_model::label`]s with which the node was started.
+    /// The normalized [`nodenomad_model::metadata::label`]s with which the node was started.
     pub labels: Vec<String>,
     /// The fingerprint of the cluster's CA, which join tokens pin. Empty on an insecure cluster.
     pub ca_fingerprint: String,

@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_model::id::ShardId;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_net::wire::{ReplicaScrub, ScrubAge, ShardScrub};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use nodenomad_model::id::ShardId;
-use nodenomad_model::map::ShardMap;
-use nodenomad_net::wire::{ReplicaScrub, ScrubAge, ShardScrub};
 
 #[derive(Debug, Default)]
 pub struct ScrubQueue {

@@ -21,8 +21,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_replication::replica::Replica;
 use nodenomad_replication::shards::Shards;

@@ -2,7 +2,7 @@
 //!
 //! [`advance`] runs on a shard's leader, for a client or in the background. It keeps no state that matters: it reads
 //! the shard's epoch, then the newest classes, and proposes a change that applies only at that epoch.
-//! [`nodenomad_model::tier`] describes the changes.
+//! [`nodenomad_model::shard::tier`] describes the changes.
 //!
 //! Rows are deleted only for a client that asks for it, and only while the shard is closing and its class still has
 //! `storage=memory`. The deletes name the epoch too, so they cannot hit a row that is written after a cancellation.
@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nodenomad_memory_table::Policy;
-use nodenomad_model::class::{Classes, Storage};
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::evaluate::OPERATIONS_MAX;
+use nodenomad_model::clock::cluster_time::PendingStep;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::tier::ShardTier;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::class::{Classes, Storage};
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::shard::evaluate::OPERATIONS_MAX;
+use nodenomad_model::shard::tier::ShardTier;
 use nodenomad_model::wire::{Delete, FenceMark, Operation, SetTier, Write, entry, operation, outcome};
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::Consistency;

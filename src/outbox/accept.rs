@@ -10,6 +10,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use nodenomad_client::{Client, Draft, Error, Txn};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::class::{Class, Conflict, Writes};
+use nodenomad_model::metadata::map::NodeState;
+use nodenomad_model::wire::Transaction;
+use nodenomad_net::planted_bug::{Bug, planted};
+use nodenomad_net::wire::available_write::Change;
+use nodenomad_net::wire::{
+    AcceptRequest, AcceptResult, AcceptState, AvailableWrite, Failure, FailureCode, LaneOperation,
+};
+use nodenomad_node::meta::view::ClusterMetadata;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -21,18 +33,6 @@ use crate::rules::{self, Execution};
 use crate::state::{Job, Outbox};
 use crate::transaction::{evaluate, failure, failure_of, result_of};
 use crate::write::{self, WRITE_MAX_BYTES, WRITES_MAX};
-use nodenomad_client::{Client, Draft, Error, Txn};
-use nodenomad_model::class::{Class, Conflict, Writes};
-use nodenomad_model::key::Key;
-use nodenomad_model::map::NodeState;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::Transaction;
-use nodenomad_net::planted_bug::{Bug, planted};
-use nodenomad_net::wire::available_write::Change;
-use nodenomad_net::wire::{
-    AcceptRequest, AcceptResult, AcceptState, AvailableWrite, Failure, FailureCode, LaneOperation,
-};
-use nodenomad_node::meta::view::ClusterMetadata;
 
 /// How long a response waits for the second copy.
 const COPY_TIME: Duration = Duration::from_millis(500);

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::map::NodeState;
+use nodenomad_net::wire::LaneCopy;
+use nodenomad_net::wire::outbox_request::Body;
 use tokio::time::timeout;
 
 use crate::lanes::Lane;
 use crate::state::Outbox;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::map::NodeState;
-use nodenomad_net::wire::LaneCopy;
-use nodenomad_net::wire::outbox_request::Body;
 
 /// The time limit of one request to the second node.
 const CALL_TIMEOUT: Duration = Duration::from_millis(400);

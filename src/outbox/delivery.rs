@@ -3,6 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_client::{Cause, Client, Error, Txn};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::{Classes, Writes};
+use nodenomad_model::shard::txn::HORIZON_MS;
+use nodenomad_net::backoff::Backoff;
+use nodenomad_net::planted_bug::{Bug, planted};
+use nodenomad_net::wire::{DeadLetterReason, LaneLength};
+use nodenomad_node::worker::WorkerError;
 use tokio::time::{sleep, timeout};
 
 use crate::keys;
@@ -13,17 +24,6 @@ use crate::rules::{self, Execution, Outcome};
 use crate::state::{Job, Outbox};
 use crate::transaction::{evaluate, result_of};
 use crate::write::{self, Refusal};
-use nodenomad_client::{Cause, Client, Error, Txn};
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::{Classes, Writes};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::HORIZON_MS;
-use nodenomad_net::backoff::Backoff;
-use nodenomad_net::planted_bug::{Bug, planted};
-use nodenomad_net::wire::{DeadLetterReason, LaneLength};
-use nodenomad_node::worker::WorkerError;
 
 /// Maximum number of operations in one transaction, and their approximate size.
 const BATCH_OPERATIONS: usize = 256;

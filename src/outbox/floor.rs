@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
+use nodenomad_client::Error;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_node::worker::WorkerError;
 use tokio::time::sleep;
 
 use crate::state::Outbox;
 use crate::{keys, lane_file};
-use nodenomad_client::Error;
-use nodenomad_model::row::RowKind;
-use nodenomad_node::worker::WorkerError;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of progress rows that one transaction deletes.

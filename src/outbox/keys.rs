@@ -10,8 +10,7 @@
 //! | `35`: merge functions | name | Lua source |
 
 use bytes::Bytes;
-
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_node::serve::function_rows::merge_function_key;
 

@@ -6,16 +6,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::NodeId;
+use nodenomad_net::wire::{AcceptResult, LaneHeader, LaneOperation, LaneStatus};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::lane_file::LaneName;
 use crate::write;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{AcceptResult, LaneHeader, LaneOperation, LaneStatus};
 
 /// The memory that a group of operations uses.
 pub type Usage = Arc<AtomicU64>;

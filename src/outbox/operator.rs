@@ -3,6 +3,15 @@
 //! A dead letter holds a user's data, so the caller also needs the permission for its key.
 
 use bytes::Bytes;
+use nodenomad_client::{Error, Txn};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::Class;
+use nodenomad_net::wire::{
+    AcceptResult, DeadLetter, DeadLetterReason, Failure, FailureCode, LaneOperation, MergeFunction,
+    OutboxReply,
+};
 use prost::Message;
 
 use crate::keys;
@@ -12,15 +21,6 @@ use crate::rows::{Need, Queue, Rows};
 use crate::rules::{self, Done, Execution, Outcome};
 use crate::state::Outbox;
 use crate::transaction::{evaluate, failure, failure_of, result_of};
-use nodenomad_client::{Error, Txn};
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::Class;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_net::wire::{
-    AcceptResult, DeadLetter, DeadLetterReason, Failure, FailureCode, LaneOperation, MergeFunction,
-    OutboxReply,
-};
 
 /// A page of dead letters ends after this many numbers, or once it has this many bytes.
 const PAGE_NUMBERS: u64 = 1024;

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nodenomad_model::class::Class;
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::{Collection, CollectionError, Kind, PageNumber, Pages};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::dict::Hash;
+use nodenomad_model::data::collection::{Collection, CollectionError, Kind, PageNumber, Pages};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::metadata::class::Class;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{self, Failure, FailureCode, OverlayRows};

@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::field_expiry;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_net::wire::DeadLetter;
 use prost::Message;
 
 use crate::keys;
 use crate::vector::UNCOMMITTED;
 use crate::write::Refusal;
-use nodenomad_model::collection::field_expiry;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::DeadLetter;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {

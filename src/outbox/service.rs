@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nodenomad_machine::disk::Disk;
-use nodenomad_model::class::Writes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::class::Writes;
 use nodenomad_model::wire::Transaction;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;

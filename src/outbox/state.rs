@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use nodenomad_client::Client;
 use nodenomad_gateway::local_client;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::wire::Owner;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::LaneCopy;

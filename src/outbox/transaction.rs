@@ -1,12 +1,13 @@
 //! Connects the pure rules to a transaction: reads the rows that they need, and writes the rows that they changed.
 
+use nodenomad_client::{Cause, Error, FoundRow, Txn};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::{AcceptResult, AcceptState, Failure, FailureCode};
+
 use crate::merge;
 use crate::rows::{Need, Row, Rows};
 use crate::rules::Outcome;
-use nodenomad_client::{Cause, Error, FoundRow, Txn};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::wire::{AcceptResult, AcceptState, Failure, FailureCode};
 
 /// Runs `work` until it has all that it needs, and adds its writes to the transaction.
 pub async fn evaluate<T>(

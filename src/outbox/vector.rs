@@ -8,11 +8,10 @@
 //! vector's row when they are read.
 
 use bytes::Bytes;
-use prost::Message;
-
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{VersionEntry, VersionKind, VersionVector};
+use prost::Message;
 
 /// The timestamp of rows and entries that the current transaction writes.
 pub const UNCOMMITTED: Timestamp = Timestamp::MAX;

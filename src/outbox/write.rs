@@ -1,14 +1,13 @@
 //! The limits of one available write, and the reasons for which a write is refused or dead-lettered.
 
 use bytes::Bytes;
-use prost::Message;
-
-use nodenomad_model::class::Class;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::class::Class;
 use nodenomad_model::reason;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{AvailableWrite, DeadLetterReason, LaneOperation};
+use prost::Message;
 
 /// Maximum number of writes in one request.
 pub const WRITES_MAX: usize = 1000;

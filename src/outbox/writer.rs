@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_net::wire::{LaneCopy, LaneHeader, LaneLength};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::lane_file::{self, LaneFile, LaneName};
 use crate::lanes::{Lane, Pending};
 use crate::state::{Job, Outbox};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{LaneCopy, LaneHeader, LaneLength};
 
 /// Maximum number of jobs in the queue, and in one round.
 pub const JOBS_MAX: usize = 1024;

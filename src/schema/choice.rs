@@ -13,8 +13,8 @@
 
 use std::collections::BTreeSet;
 
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_query::{Dialect, Expr};
 
 use super::column::Column;

@@ -20,8 +20,8 @@
 
 use std::ops::Bound;
 
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_query::Value;
 
 use super::column::Column;

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-
-use nodenomad_model::text::find_lookalike;
+use nodenomad_model::requests::text::find_lookalike;
 use nodenomad_query::{Value, json};
+use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use super::definition::field_path;
 use super::shape::{excerpt, printable};

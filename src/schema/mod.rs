@@ -14,7 +14,7 @@
 //! | step | who | state in the record afterwards |
 //! |---|---|---|
 //! | 1. Store the next version, by compare-and-set ([`StoredSchema::successor`]). | meta leader | `unverified`; new indexes have no `ready_at`; dropped unique indexes are `replaced`, and still enforced |
-//! | 2. Wait until all writers obey it ([`nodenomad_model::fence`]). | meta leader | the change is in force |
+//! | 2. Wait until all writers obey it ([`nodenomad_model::shard::fence`]). | meta leader | the change is in force |
 //! | 3. Validate the existing rows, if the new version is stricter. | client | verified |
 //! | 4. Add the entries of the existing rows to new indexes, in transactions that read those rows. | client | `ready_at` is set, and queries use the index; replaced indexes are dropped, with another fence |
 //! | 5. Delete the entries of dropped indexes. | client | `garbage` is empty |

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::system::{NAME_MAX_BYTES, is_name};
-use nodenomad_model::text;
+use nodenomad_model::metadata::system::{NAME_MAX_BYTES, is_name};
+use nodenomad_model::requests::text;
+use nodenomad_model::shard::fence::prefix_range;
 
 use super::declaration::add_indexes;
 use super::definition::{EdgeType, GraphSchema, IndexedField, LABEL, Layout, Schema, field_path};

@@ -5,13 +5,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message;
-
-use nodenomad_model::fence::{governed_name, is_write, prefixes_overlap};
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::reason;
-use nodenomad_model::row::RowKind;
+use nodenomad_model::shard::fence::{governed_name, is_write, prefixes_overlap};
 use nodenomad_model::wire::{IndexRecord, Operation, SchemaRecord, operation};
+use prost::Message;
 
 use super::definition::RowRole;
 use super::index::{PROGRESS_ID, parse_key};

@@ -3,9 +3,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::{FieldName, IndexColumn, IndexRecord, Owner, SchemaProgress, SchemaRecord};
 use nodenomad_query::Value;

@@ -6,10 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::{RowKind, Version};
 use nodenomad_model::reason::NOT_UNIQUE;
-use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::wire::{Delete, IndexRecord, Operation, Put, operation};
 
 use super::definition::Schema;

@@ -1,7 +1,7 @@
 //! Scheduled backups and continuous log archiving, which run on the leader of the meta group.
 //!
 //! The schedule and the time of the last backup are part of the cluster metadata
-//! ([`nodenomad_model::backup`]), so a new leader continues the work. A failure is recorded with its reason
+//! ([`nodenomad_model::metadata::backup`]), so a new leader continues the work. A failure is recorded with its reason
 //! and retried after a delay; the schedule never pauses by itself. If two nodes briefly both act as leader,
 //! the result is two backups.
 //!
@@ -15,9 +15,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep, timeout};
-
-use crate::context::Context;
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::history_hold::send_backup_request;
@@ -28,7 +25,7 @@ use nodenomad_backup::repository::Repository;
 use nodenomad_backup::retention::{Retention, RetentionRule, prune};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Client;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::containment::OnPanic;
@@ -37,6 +34,9 @@ use nodenomad_node::meta::controller::backups::LocationProbe;
 use nodenomad_node::meta::controller::owners::Work;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::context::Context;
 
 /// How often the leader checks whether a backup is due.
 const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use tokio::sync::OnceCell;
-
 use nodenomad_client::Client;
 use nodenomad_client::error::{describe_step, without_outcome};
 use nodenomad_gateway::local_client;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::rng::Rng;
 use nodenomad_node::class_activity::ClassActivity;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::server::NodeHandle;
 use nodenomad_node::worker::WorkerError;
+use tokio::sync::OnceCell;
 
 /// A node and its in-process client. Clones share the client.
 #[derive(Clone)]

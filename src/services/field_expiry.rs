@@ -15,20 +15,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use tokio::time::timeout;
-
-use crate::context::{Context, request_failed};
 use nodenomad_client::types::{LoadedKey, ReadSource};
 use nodenomad_client::{Client, Error, Txn};
 use nodenomad_gateway::keyspace_events::publish_field_expiry;
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::{Changes, Collection, CollectionError, Pages, field_expiry};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::dict::Hash;
+use nodenomad_model::data::collection::{Changes, Collection, CollectionError, Pages, field_expiry};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::wire::Owner;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use tokio::time::timeout;
+
+use crate::context::{Context, request_failed};
 
 /// The hashes of one step, and the fields that it removes from each.
 const STEP_HASHES: usize = 64;

@@ -1,20 +1,20 @@
-//! Records that all disks were restored, and rebuilds derived data after each cut ([`nodenomad_model::history_cut`]).
+//! Records that all disks were restored, and rebuilds derived data after each cut ([`nodenomad_model::jobs::history_cut`]).
 //!
 //! Every step is idempotent, so a new meta leader starts a rebuild again.
 
 use std::time::Duration;
 
 use futures_util::FutureExt;
-
-use crate::context::{Context, request_failed};
 use nodenomad_backup::graphs::repair_graphs;
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::history_cut::{CutCause, HistoryCut};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::history_cut::{CutCause, HistoryCut};
+use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_model::wire::Owner;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 use nodenomad_sql::views::Maintainer;
+
+use crate::context::{Context, request_failed};
 
 pub struct CutRepair(pub Context);
 

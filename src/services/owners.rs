@@ -1,20 +1,21 @@
-//! Reports the views and backups that need an owner ([`nodenomad_model::work_owner`]).
+//! Reports the views and backups that need an owner ([`nodenomad_model::jobs::work_owner`]).
 //!
 //! Work whose owner lacks a permission has no task of its own, so this task also stores the cause where the status of
 //! the work shows it. Work from before cluster version 6 has no owner, and keeps running.
 
 use std::time::Duration;
 
-use crate::context::{Context, request_failed};
 use nodenomad_backup::history_hold::send_backup_request;
+use nodenomad_model::jobs::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_model::wire::{BackupDone, BackupLog};
-use nodenomad_model::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_net::wire::backup_request::Body;
 use nodenomad_node::meta::controller::owners::Work;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::Maintainer;
+
+use crate::context::{Context, request_failed};
 
 pub struct Owners(pub Context);
 

@@ -1,4 +1,4 @@
-//! Delays the shutdown of a signaled node until its shards can spare it ([`nodenomad_model::can_stop`]).
+//! Delays the shutdown of a signaled node until its shards can spare it ([`nodenomad_model::reports::can_stop`]).
 //!
 //! Nodes that are signaled together exclude each other with flags, as in Lamport's one-bit algorithm:
 //!
@@ -26,14 +26,13 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::time::{sleep, timeout};
-
 use nodenomad_client::Client;
 use nodenomad_gateway::local_client;
-use nodenomad_model::can_stop::{Intent, check_signaled};
+use nodenomad_model::reports::can_stop::{Intent, check_signaled};
 use nodenomad_net::rng::Rng;
 use nodenomad_node::server::NodeHandle;
 use nodenomad_view::can_stop::{REPEAT_INTERVAL, causes, fetch};
+use tokio::time::{sleep, timeout};
 
 /// A log message names at most this many causes.
 const LOGGED_CAUSES_MAX: usize = 5;

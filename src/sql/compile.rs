@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_query::{Dialect, Expr, Grouping, Output, Parameters, Parser, Program, SyntaxError};
 
 use super::key_ranges;

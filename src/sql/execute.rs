@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
-use tokio::time::{Instant, timeout_at};
-
 use nodenomad_client::index_reader::{OrderedKeys, OrderedStep};
 use nodenomad_client::{Client, Error, ScanPage};
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::time::Timestamp;
 use nodenomad_query::{Groups, Value, Warning, WorkBudget};
+use tokio::time::{Instant, timeout_at};
 
 use super::compile::{Order, Query};
 use super::diagnosis::diagnose;

@@ -4,10 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
-
 use nodenomad_client::{Client, Consistency, Error, ReadOptions, Scan, ScanPage, ScanRange};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::wording::counted;
 use nodenomad_net::compile_once;
 use nodenomad_query::{Expr, Observations, Output, Value, verbatim};

@@ -3,10 +3,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::time;
-use nodenomad_model::key::{KEY_MAX_BYTES, SYSTEM_PREFIX};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{KEY_MAX_BYTES, SYSTEM_PREFIX};
 use nodenomad_query::{Expr, Extension, Parser, SyntaxError, TokenKind, Value};
+
+use super::time;
 
 /// Maximum number of expressions in one clause.
 pub const COLUMNS_MAX: usize = 256;

@@ -98,7 +98,7 @@ fn as_of_applies_the_offset_of_a_time() {
         let mut parser = nodenomad_query::Parser::new(&text, nodenomad_query::Dialect::Sql).unwrap();
         super::select::parse(&mut parser).ok().and_then(|select| select.as_of)
     };
-    let at = |ms| Some(super::select::AsOf::At(nodenomad_model::time::Timestamp::from_ms(ms)));
+    let at = |ms| Some(super::select::AsOf::At(nodenomad_model::clock::time::Timestamp::from_ms(ms)));
     assert_eq!(as_of("'2026-12-26T00:51:00.411+02:00'"), at(1_798_239_060_411));
     for time in [
         "'2026-12-25T22:51:00Z'",

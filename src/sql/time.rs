@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_query::Moment;
 
 /// Unix times from 2001 to 2286. As cluster timestamps, all these numbers would be in January 1970.

@@ -1,7 +1,7 @@
 //! The commands behind the operating keys, and the targets that they offer.
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::state::NodeCondition;
+use nodenomad_model::reports::state::NodeCondition;
 use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
 use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};

@@ -1,18 +1,17 @@
 //! View models of users, roles and credentials. None of them contains a secret.
 
-use prost::Message;
-use serde::Serialize;
-
 use nodenomad_client::Client;
-use nodenomad_model::access::directory::{CredentialOwner, key_id};
-use nodenomad_model::access::{AccessError, BUILT_IN, Directory, Rule, Verb, built_in};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::access::directory::{CredentialOwner, key_id};
+use nodenomad_model::metadata::access::{AccessError, BUILT_IN, Directory, Rule, Verb, built_in};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord, RoleRecord, RuleRecord, UserRecord};
 use nodenomad_net::identity::fingerprint;
 use nodenomad_net::identity::password::PASSWORD_MAX_BYTES;
 use nodenomad_net::wire::AccessReply;
 use nodenomad_net::wire::credential_revoke::Whose;
+use prost::Message;
+use serde::Serialize;
 
 use super::escape;
 
@@ -204,7 +203,8 @@ pub fn ambiguity(text: &[u8]) -> Option<(&'static str, &'static str)> {
 
 /// Lists the users and unregistered certificates that would lose full access.
 pub async fn affected_users(client: &Client, directory: &AccessReply) -> Vec<AffectedUser> {
-    let is_admin = |roles: &[String]| roles.iter().any(|role| role == nodenomad_model::access::ADMIN);
+    let is_admin =
+        |roles: &[String]| roles.iter().any(|role| role == nodenomad_model::metadata::access::ADMIN);
     let users = directory.users.iter().filter(|user| !is_admin(&user.roles));
     let mut all_affected: Vec<AffectedUser> = users
         .map(|user| AffectedUser {

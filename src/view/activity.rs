@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use nodenomad_client::Client;
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
-use nodenomad_model::job::migration::KEPT_MS;
-use nodenomad_model::state::MigrationState;
+use nodenomad_model::jobs::job::migration::KEPT_MS;
+use nodenomad_model::reports::state::MigrationState;
 use nodenomad_model::wire::{PlanRecord, TimelineEvent};
 use nodenomad_net::wire::{BalanceNote, EventQuery, MonitorReply, ShardJob, history_request};
 

@@ -1,8 +1,8 @@
 //! Health messages about backups: how much data would be lost if all nodes failed, how far back a restore can
 //! go, and any problems.
 
-use nodenomad_model::backup::{Backups, LOG_LATE_MS};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::backup::{Backups, LOG_LATE_MS};
 use nodenomad_model::wire::{BackupDone, BackupLog};
 use nodenomad_net::wire::BackupReply;
 

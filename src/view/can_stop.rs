@@ -1,4 +1,4 @@
-//! Collects the members' reports for the rule of [`nodenomad_model::can_stop`], and formats its result.
+//! Collects the members' reports for the rule of [`nodenomad_model::reports::can_stop`], and formats its result.
 //!
 //! Every member is queried directly, and sends new heartbeats before it responds. The reports therefore show a failure
 //! that is too recent for `status`, and need no quorum.
@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::can_stop::{
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::reports::can_stop::{
     BlockingShard, Intent, NodeReport, ReplicaReport, ShardReport, Snapshot, Voter,
 };
-use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::state::{NodeCondition, ReplicaState};
+use nodenomad_model::reports::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{Member, Membership, VoterSet};
 use nodenomad_net::wire::request::Extension;
 use nodenomad_net::wire::{NodeStatus, ReplicaStatus, StopEvidence, StopEvidenceRequest};
@@ -123,8 +123,9 @@ pub fn causes(blocking: &[BlockingShard]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::reports::can_stop::check;
+
     use super::*;
-    use nodenomad_model::can_stop::check;
 
     /// The status of a voter of s1, which n1 leads.
     fn status(node: u64) -> NodeStatus {

@@ -1,5 +1,5 @@
 //! Capacity advice: collects the nodes' histories and hot keys, and turns the results of
-//! [`nodenomad_model::capacity`] into health messages.
+//! [`nodenomad_model::reports::capacity`] into health messages.
 //!
 //! Advice is best effort. A node that does not respond in time, or that keeps no history, has no forecast.
 
@@ -7,15 +7,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-
 use nodenomad_client::Client;
-use nodenomad_model::capacity::{
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::reports::capacity::{
     self, CPU_TARGET_PERCENT, DISK_TARGET_PERCENT, DiskGrowth, NodeUsage, Resource,
 };
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::load_history::{NODE_RESOLUTIONS, Window};
-use nodenomad_model::state::NodeCondition;
+use nodenomad_model::reports::load_history::{NODE_RESOLUTIONS, Window};
+use nodenomad_model::reports::state::NodeCondition;
 use nodenomad_net::wire::{BalanceNote, LoadQuery, history_request::Query};
 
 use super::severity::Severity;

@@ -4,12 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-
-use nodenomad_model::class::{Class, Classes, Evict, PrefixClass, Writes};
-use nodenomad_model::map::Shard;
+use nodenomad_model::metadata::class::{Class, Classes, Evict, PrefixClass, Writes};
+use nodenomad_model::metadata::map::Shard;
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{MapReply, NodeStatus};
+use serde::Serialize;
 
 use super::escape;
 use super::humanize::{short_count, size};

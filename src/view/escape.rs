@@ -7,9 +7,8 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use nodenomad_model::clock::time::Timestamp;
 use serde::Serialize;
-
-use nodenomad_model::time::Timestamp;
 
 /// Escapes a value for a terminal. Text, newlines and tabs are kept, and unprintable bytes become `\xNN`.
 pub fn value(bytes: &[u8]) -> String {

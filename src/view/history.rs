@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use nodenomad_model::latency;
+use nodenomad_model::reports::latency;
 use nodenomad_net::wire::{Event, EventKind, LoadSample, MonitorReply};
 
 /// Maximum numbers of samples and events to keep.

@@ -1,12 +1,12 @@
 //! Presents data jobs: their listings, their results and how to undo them.
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::jobs::data_job::{DataJob, JobKind, JobPhase, JobState, JobStatus, RestoreReport};
 use serde::Serialize;
 
 use super::escape;
 use super::humanize::{count, counted, datetime};
-use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobState, JobStatus, RestoreReport};
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 
 /// Number of columns of a prefix or an expression in a description.
 const TEXT_COLUMNS: usize = 60;

@@ -3,7 +3,7 @@
 //! Every client receives the bounds of all shards, because it routes requests by them. A bound is often the name of a
 //! stored key, so a monitor displays only those that its user is allowed to read.
 
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::wire::Span;
 
 /// The text that replaces a bound.

@@ -1,19 +1,18 @@
 //! Reads the cluster metadata, and decodes its records for display.
 
 use bytes::Bytes;
-use prost::Message;
-use serde_json::{Value, json};
-
 use nodenomad_client::{Client, ClusterMap, Error};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::NodeState;
+use nodenomad_model::metadata::map::NodeState;
 use nodenomad_model::wire::{
     AccessRecord, BackupRuns, JobRecord, LabelsRecord, MigrationRecord, NodeRecord, ReplicaRecord,
     ReplicaRole, RoleRecord, SettingHistory, ShardRecord, TierRecord, TokenRecord, UserRecord, VersionRecord,
 };
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{Leader, MapReply, MetaGet, Row};
+use prost::Message;
+use serde_json::{Value, json};
 
 use super::{access, escape};
 

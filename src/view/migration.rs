@@ -1,12 +1,11 @@
 //! The view model of a migration, shared by commands and the monitor.
 
-use serde::{Serialize, Serializer};
-
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_model::job::migration::Stage;
-use nodenomad_model::state::MigrationState;
+use nodenomad_model::jobs::job::migration::Stage;
+use nodenomad_model::reports::state::MigrationState;
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{MigrationStatus, NodeStatus, ReplicaStatus};
+use serde::{Serialize, Serializer};
 
 use super::humanize;
 

@@ -7,14 +7,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
-
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::metadata::config::Settings;
 use nodenomad_model::wire::ShardRecord;
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{MonitorReply, MonitorRequest};
+use tokio::time::{sleep, timeout};
 
 use super::cluster::problems::{Problem, ProblemKind, Subject};
 use super::cluster::{Cluster, Health};

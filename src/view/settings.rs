@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-
 use nodenomad_client::{Client, Error};
-use nodenomad_model::config::{self, Settings};
+use nodenomad_model::metadata::config::{self, Settings};
+use serde::Serialize;
 
 use super::metadata;
 

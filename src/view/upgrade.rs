@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-
 use nodenomad_client::{Client, Error};
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{NodeId, format_nodes};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::version::{self, UpgradeStage, VersionRange};
+use serde::Serialize;
 
 use super::{escape, metadata, probe, settings};
 
@@ -42,7 +41,7 @@ async fn fetch_metadata(client: &Client) -> Result<ShardMap, Error> {
     let mut map = ShardMap::default();
     for prefix in [&b"_/nodes/"[..], b"_/cluster/version"] {
         for row in metadata::rows(client, prefix).await? {
-            let Ok(key) = nodenomad_model::key::Key::from_internal(row.key) else { continue };
+            let Ok(key) = nodenomad_model::data::key::Key::from_internal(row.key) else { continue };
             if let Err(error) = map.set(&key, Some(&row.value), Timestamp(row.stamp)) {
                 tracing::warn!(%error, "cannot decode a cluster metadata record");
             }

@@ -6,11 +6,10 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
-
 use nodenomad_client::StatusDetails;
-use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::state::{NodeCondition, ReplicaState};
+use nodenomad_model::metadata::config::HEARTBEAT_MAX_MS;
+use nodenomad_model::reports::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord, Span, TimelineEvent};
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{
@@ -302,7 +301,7 @@ fn shards(
     let reports = response.nodes.iter().flat_map(|node| &node.replicas);
     let mut watermarks: HashMap<u64, u64> = HashMap::new();
     for report in reports.filter(|report| report.is_leader()) {
-        watermarks.insert(report.shard, nodenomad_model::time::Timestamp(report.watermark).ms());
+        watermarks.insert(report.shard, nodenomad_model::clock::time::Timestamp(report.watermark).ms());
     }
     let mut worst: HashMap<u64, (Severity, String)> = HashMap::new();
     for problem in problems {

@@ -1,9 +1,10 @@
 //! Detects a watch that would resume at a timestamp from another cluster.
 
-use super::humanize;
 use nodenomad_client::ClusterMap;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+
+use super::humanize;
 
 /// Explains why changes after `from` may have been made in another cluster, if that is so.
 pub fn missing_history(map: &ClusterMap, keys: &KeyRange, from: Timestamp) -> Option<String> {

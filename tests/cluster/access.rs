@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use nodenomad_model::data::key::{KEY_MAX_BYTES, Key, VALUE_DEFAULT_MAX_BYTES};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{KEY_MAX_BYTES, Key, VALUE_DEFAULT_MAX_BYTES};
-use nodenomad_model::token::USES_MAX;
+use nodenomad_model::metadata::token::USES_MAX;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::{Operation, Put, Write, operation};
 use nodenomad_net::kind::{self, RULES, RpcShape};

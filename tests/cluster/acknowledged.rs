@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{AccessRecord, CredentialRecord, Transaction};
 use nodenomad_net::fault::{Armed, arm};
 use nodenomad_net::wire::admin_request::Body;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use nodenomad_model::access::Verb;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_simulation::{World, for_first, for_seeds};
 use serde_json::Value;
 
 use crate::query::restricted_client;
-use nodenomad_simulation::{World, for_first, for_seeds};
 
 /// Returns the audit log entries of machine `n`.
 async fn audit_entries(world: &World, n: usize) -> Vec<Value> {

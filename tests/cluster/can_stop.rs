@@ -5,17 +5,17 @@ use std::time::Duration;
 use nodenomad_admin::ErrorKind;
 use nodenomad_admin::can_stop::check;
 use nodenomad_client::{Client, Error};
-use nodenomad_model::can_stop::Intent;
-use nodenomad_model::fitness::LAG_MAX;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::reports::can_stop::Intent;
+use nodenomad_model::schedule::fitness::LAG_MAX;
 use nodenomad_services::shutdown_wait;
+use nodenomad_simulation::{World, for_seeds};
 use nodenomad_view::can_stop::causes;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::query::restricted_client;
 use crate::stalled_jobs::{start_founders, start_stuck_migration};
-use nodenomad_simulation::{World, for_seeds};
 
 const LIMIT: Duration = Duration::from_secs(90);
 /// Enough for a few checks.

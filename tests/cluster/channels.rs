@@ -8,12 +8,12 @@ use futures_util::StreamExt;
 use nodenomad_client::Error;
 use nodenomad_client::pubsub::{Channels, GapCause, Subscription, SubscriptionEvent};
 use nodenomad_gateway::Host;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
+use nodenomad_simulation::{World, for_seeds};
 use tokio::time::timeout;
 
 use crate::query::restricted_client;
-use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
-use nodenomad_simulation::{World, for_seeds};
 
 const LIMIT: Duration = Duration::from_secs(60);
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, Consistency, Error, PutOptions, RangeQuery, ReadOptions, Txn};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::wire::{ShardMerge, ViewRecord, ViewRequest, admin_request, view_request};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_first, for_seeds};

@@ -5,12 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_client::{Cache, Client, PutOptions};
-use nodenomad_model::time::CLOCK_BOUND_MS;
-use tokio::task::spawn_local;
-use tokio::time::{Instant, sleep};
-
+use nodenomad_model::clock::time::CLOCK_BOUND_MS;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_first, for_seeds};
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep};
 
 const BOUND: Duration = Duration::from_millis(400);
 const KEYS: [&str; 4] = ["c/a", "c/h", "c/p", "c/x"];

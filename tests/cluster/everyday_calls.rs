@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::join;
 use nodenomad_client::{BatchOperation, BatchState, Client, Error, RangeQuery, ReadOptions, Reason, Value};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_simulation::for_seeds;
 use tokio::time::sleep;
 

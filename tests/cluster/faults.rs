@@ -449,7 +449,7 @@ fn writes_resume_within_four_seconds_after_the_leader_crashes() {
     for_first("writes_resume_within_four_seconds_after_the_leader_crashes", 1..=4, |world| async move {
         let client = world.start_cluster(3).await;
         client.put(b"a", "1").await.unwrap();
-        let key = nodenomad_model::key::Key::from_name(b"a").unwrap();
+        let key = nodenomad_model::data::key::Key::from_name(b"a").unwrap();
         let shard = client.map().route(&key).unwrap().shard;
         world.machine(world.leader_of(shard).unwrap()).crash();
         let begin = Instant::now();

@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use nodenomad_client::{Cas, Change, ChangeKind, ChangeSet, Client, Error, PENDING_WATCHES_MAX, PutOptions};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_node::serve::WATCHERS_MAX;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
-
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::txn_workload::TxnWorkload;
 use nodenomad_simulation::{World, for_first, for_seeds};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
 /// The last key that is written. A watcher that receives it has received every change.
 const LAST: &[u8] = b"~last";

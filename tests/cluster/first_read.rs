@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use nodenomad_client::{Client, Error};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_simulation::wire_client::key;
 use nodenomad_simulation::{World, for_seeds};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_client::ReadOptions;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::time::{Instant, sleep};

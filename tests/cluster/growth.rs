@@ -19,11 +19,10 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::map::{Role, ShardMap};
+use nodenomad_model::metadata::map::{Role, ShardMap};
+use nodenomad_simulation::{World, run};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, sleep};
-
-use nodenomad_simulation::{World, run};
 
 const BASE_NODES: usize = 5;
 /// Each node holds 12 replicas, so 10% is more than one replica.

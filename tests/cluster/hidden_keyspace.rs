@@ -12,10 +12,10 @@ use nodenomad_backup::repository::Repository;
 use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_client::{Client, Error, Options, RangeQuery, ReadOptions};
 use nodenomad_machine::disk::sim::SimDisk;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{
     Operation, Put, ReadSetEntry, Span, Transaction, operation, outcome, read_set_entry,
 };

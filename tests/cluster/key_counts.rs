@@ -4,10 +4,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_client::Client;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
 use nodenomad_net::wire::{ShardSplit, admin_request::Body};
-
 use nodenomad_simulation::{World, for_seeds};
 
 const SHARD: ShardId = ShardId(1);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, RangeQuery};
-use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_model::data::key::{Database, KeyRange};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_seeds, simulate_with_limit};
 use tokio::time::{advance, sleep};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::placement::has_final_voters;
+use nodenomad_model::schedule::placement::has_final_voters;
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::admin_request::Body;

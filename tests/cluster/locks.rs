@@ -12,10 +12,10 @@ use nodenomad_client::{
     AcquireStep, BranchOperation, Branches, ChangeKind, Client, Contender, Error, Expected, LeaseLost, Lock,
     LockGrant, LockOptions, RangeQuery, Row, StepOutcome,
 };
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::lock::{CONTENDERS_MAX, LockKeys, NAME_MAX_BYTES, Ticket, format_number};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::requests::lock::{CONTENDERS_MAX, LockKeys, NAME_MAX_BYTES, Ticket, format_number};
 use nodenomad_simulation::{World, for_seeds};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep, timeout};

@@ -11,12 +11,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_client::{Client, ErrorOutcome};
-use nodenomad_model::history::{Action, Operation, Verdict, check_linearizability};
 use nodenomad_model::id::ShardId;
+use nodenomad_model::reports::history_checker::{Action, Operation, Verdict, check_linearizability};
 use nodenomad_net::rng::Rng;
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::{World, for_seeds};
+use tokio::time::{Instant, sleep};
 
 const SHARDS: u64 = 64;
 /// Every second client only reads, so it never learns about a new leader from a failed write.

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_client::Client;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::why_get::What;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, ShardMerge, WhyGet};
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::resharder::{LIMIT, Resharder, ScanWorkload};
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use tokio::time::{Instant, sleep};
 
 /// Performs `count` random splits.
 async fn split_randomly(resharder: &Resharder, count: usize) {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use nodenomad_client::{Client, Error, RangeQuery};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::link_merge::ReplicaStep;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::link_merge::ReplicaStep;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{LinkRequest, MigrationBegin, ShardMerge};
 use nodenomad_simulation::resharder::{LIMIT, Resharder};

@@ -9,18 +9,17 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use nodenomad_client::RangeQuery;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::KeyRange;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, Peer, Transport};
 use nodenomad_net::wire::{Get, Request, request};
 use nodenomad_node::metrics::{self, Metric, MetricKind};
-use prost::Message;
-use tokio::io::AsyncWriteExt;
-
 use nodenomad_simulation::machine::{EXEC, MEMORY_BYTES};
 use nodenomad_simulation::{World, for_seeds};
+use prost::Message;
+use tokio::io::AsyncWriteExt;
 
 const FILE: &str = "docs/reference/metrics.md";
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nodenomad_client::map::ClusterMap;
 use nodenomad_client::{Client, ErrorOutcome};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::job::migration::Stage;
+use nodenomad_model::jobs::job::migration::Stage;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
     LeadSet, MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, MigrationStatus,

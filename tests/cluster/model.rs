@@ -20,21 +20,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use classes::ClassModel;
 use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::Repository;
 use nodenomad_client::{Client, ReadOptions};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_net::fault::{Armed, Bug, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::resp::RedisGateways;
 use nodenomad_simulation::{World, first_panic, for_seeds, show_panics, simulate_seed};
-use tokio::time::sleep;
-
-use classes::ClassModel;
 use reference::{Content, Entry, Reference};
+use tokio::time::sleep;
 
 /// The seeds with which a planted bug is searched.
 const SEEDS: Range<u64> = 1..7;

@@ -5,18 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use serde_json::json;
-use tokio::time::sleep;
-
 use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_client::{Client, Error};
-use nodenomad_model::access::Verb;
-use nodenomad_model::backup::{INTERVAL_MIN_MS, LOG_KEEP_MIN_MS};
+use nodenomad_model::jobs::work_owner::WORK_OWNERS_SINCE;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::backup::{INTERVAL_MIN_MS, LOG_KEEP_MIN_MS};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::reason::Reason;
-use nodenomad_model::system::SystemKey;
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_model::wire::{BackupLog, BackupSchedule, CredentialRecord, WorkOwner};
-use nodenomad_model::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{
     AccessEnforce, AccessRequest, Handover, UserAdd, UserGrant, UserRemove, WorkAssign, admin_request,
@@ -27,6 +24,8 @@ use nodenomad_simulation::{World, for_seeds};
 use nodenomad_sql::views::{View, ViewQuery};
 use nodenomad_view::observation;
 use nodenomad_view::workers::WorkerView;
+use serde_json::json;
+use tokio::time::sleep;
 
 use crate::backup::repository;
 use crate::query::restricted_client;

@@ -8,21 +8,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, Error, RangeQuery};
-use nodenomad_model::class::{Class, Classes, PrefixClass};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::class::{Class, Classes, PrefixClass};
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
     AdminReply, ClassChange, MigrationBegin, NodeLabel, NodeRequest, NodeRequestKind, PlacementGet,
     PlacementReport, ShardMerge, ShardSplit,
 };
-use nodenomad_sql::views::{View, ViewQuery};
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, for_seeds};
+use nodenomad_sql::views::{View, ViewQuery};
+use tokio::time::{Instant, sleep};
 
 const LIMIT: Duration = Duration::from_secs(180);
 /// Longer than the controller needs to start its next job.

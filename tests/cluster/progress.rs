@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nodenomad_client::{Client, Consistency, Error, ReadOptions};
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::reason::Reason;
 use nodenomad_net::wire::{ConfigGet, NodeRequest, NodeRequestKind, admin_request};
 use nodenomad_simulation::wire_client::key;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_client::Client;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::Consistency;
 use nodenomad_replication::raft::silence::SilenceCause;
 use nodenomad_replication::replica::{ReadRequest, Replica};

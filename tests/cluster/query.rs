@@ -7,14 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use prost::Message;
-use serde_json::{Value as Json, json};
-use tokio::time::sleep;
-
 use nodenomad_client::{BatchOperation, Client, Consistency, Error, ReadOptions, Scan, ScanRange};
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{AccessRecord, RoleRecord, RuleRecord, UserRecord};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
@@ -23,6 +19,9 @@ use nodenomad_query::{Dialect, Expr, Output, Parser, Program};
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_first, for_seeds};
 use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QueryStats};
+use prost::Message;
+use serde_json::{Value as Json, json};
+use tokio::time::sleep;
 
 /// The fields of a row. `None` is written as null, or left out.
 #[derive(Clone, Debug)]

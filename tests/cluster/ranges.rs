@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, RangeQuery, Row, Txn};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use nodenomad_client::{Change, ChangeKind, Client, Watch};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use tokio::time::sleep;

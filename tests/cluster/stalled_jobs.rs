@@ -4,18 +4,17 @@ use std::time::Duration;
 
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::placement::has_final_voters;
-use nodenomad_model::stall::STALLED_AFTER;
+use nodenomad_model::jobs::stall::STALLED_AFTER;
+use nodenomad_model::schedule::placement::has_final_voters;
 use nodenomad_model::wire::JobRecord;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
     MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest, NodeRequestKind,
 };
+use nodenomad_simulation::{World, for_seeds};
 use nodenomad_view::cluster::problems::ProblemKind;
 use nodenomad_view::observation;
 use tokio::time::sleep;
-
-use nodenomad_simulation::{World, for_seeds};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const SHARD: ShardId = ShardId(1);

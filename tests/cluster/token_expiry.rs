@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_gateway::Host;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord, UserRecord};
 use nodenomad_net::identity::{Secrets, UserToken};
 use nodenomad_node::meta::metadata::MetadataBatch;
+use nodenomad_simulation::{World, for_seeds};
 use nodenomad_view::observation;
 use prost::Message;
-
-use nodenomad_simulation::{World, for_seeds};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const LIMIT: Duration = Duration::from_secs(60);

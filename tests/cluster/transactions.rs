@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
+use nodenomad_model::shard::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
 use nodenomad_model::wire::{Identity, Operation, Resolve, Transaction, condition, outcome, step};
 use nodenomad_net::wire::{
     CommitRequest, FailureCode, OutcomeRequest, OutcomeState, Range, ReadTimestampRequest, ShardSplit,

@@ -7,15 +7,14 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_client::{Client, Error, PutOptions, RangeQuery, Txn};
-use nodenomad_model::data_job::RestoreChoice;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::data_job::RestoreChoice;
 use nodenomad_net::rng::Rng;
-use tokio::time::sleep;
-
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_first, for_seeds};
+use tokio::time::sleep;
 
 fn prefix() -> KeyRange {
     KeyRange::with_prefix(b"p/").unwrap()

@@ -4,16 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
-
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Client;
 use nodenomad_client::schema::{Migration, Phase};
 use nodenomad_graph::{DELETION_ROWS, Deletion, Edge, Graph, GraphOptions, Vertex};
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::containment::OnPanic;
 use nodenomad_net::wire::WorkerState::{self, WorkerBusy, WorkerLagging, WorkerRetrying, WorkerStopped};
@@ -24,6 +20,9 @@ use nodenomad_services::Services;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::{World, for_seeds};
 use nodenomad_sql::views::{View, ViewQuery};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
 
 const LIMIT: Duration = Duration::from_secs(120);
 

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use nodenomad_api::proto;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{AcceptRequest, AvailableWrite, outbox_request};
 use serde_json::Value;

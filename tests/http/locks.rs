@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use nodenomad_api::proto::{self, condition::Test};
-use nodenomad_model::lock::SHORT_NAME_MAX_BYTES;
+use nodenomad_model::requests::lock::SHORT_NAME_MAX_BYTES;
 use prost::Message;
 use serde_json::{Value, json};
 

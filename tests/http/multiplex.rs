@@ -6,7 +6,7 @@ use nodenomad_api::proto::single_call::Request;
 use nodenomad_api::proto::single_result::Result as Outcome;
 use nodenomad_api::proto::{self, LeaderHint, MultiplexRequest, MultiplexResponse, SingleCall};
 use nodenomad_http::MULTIPLEXED_CALLS_MAX;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use prost::Message;
 
 use crate::support::grpc::{Messages, Status, frame};

@@ -2,7 +2,7 @@
 
 use futures_util::{StreamExt, stream};
 use nodenomad_api::proto;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use serde_json::json;
 
 use crate::support::process::LOAD_LOCK;

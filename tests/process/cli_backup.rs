@@ -6,16 +6,17 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::support::Cluster;
-use crate::support::commands::{assert_has_fields, fails, healthy_status, run, run_with_input, succeeds};
 use bytes::Bytes;
 use nodenomad_backup::history_restore::CHANGES_MAX;
 use nodenomad_backup::location::Location;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::rows::PartRows;
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
+
+use crate::support::Cluster;
+use crate::support::commands::{assert_has_fields, fails, healthy_status, run, run_with_input, succeeds};
 
 /// `tests/backup-1` was written by the first release with backups, and is never regenerated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -3,12 +3,12 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
+use nodenomad_model::jobs::data_job::wire::Migrate;
+use nodenomad_model::jobs::data_job::{JobKind, JobRequest};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::Cluster;
 use crate::support::commands::{fails, succeeds};
-use nodenomad_model::data_job::wire::Migrate;
-use nodenomad_model::data_job::{JobKind, JobRequest};
 
 const PERSON: &str = r#"{"title": "person", "x-prefix": "/p/", "properties": {"n": {"type": "integer"}}}"#;
 const ASSIGNMENT: &str = "n = n + 1";

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use nodenomad_client::{Client, RangeQuery};
-use nodenomad_model::lock::LockKeys;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::requests::lock::LockKeys;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Cluster, NOMAD};

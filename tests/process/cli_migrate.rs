@@ -5,11 +5,12 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use nodenomad_model::id::ShardId;
+use nodenomad_model::jobs::job::migration::Stage;
+use serde_json::Value;
+
 use crate::support::Cluster;
 use crate::support::commands::{assert_has_fields, fails, fields, run, run_with_input, succeeds};
-use nodenomad_model::id::ShardId;
-use nodenomad_model::job::migration::Stage;
-use serde_json::Value;
 
 const EVENT_FIELDS: &str = "migration shard source target stage state bytes_done bytes_total bytes_per_s seconds_left write_pause_us";
 

@@ -330,7 +330,7 @@ async fn the_largest_transaction_commits_and_reaches_a_watch_atomically() {
 
     let _load_guard = LOAD_LOCK.lock().await;
     let (cluster, client) = Cluster::start_replicated(3, "h").await;
-    let mut watch = client.watch(nodenomad_model::key::KeyRange::user(), None).await.unwrap();
+    let mut watch = client.watch(nodenomad_model::data::key::KeyRange::user(), None).await.unwrap();
     let value = "x".repeat(TRANSACTION_MAX_BYTES / TRANSACTION_KEYS_MAX - 8);
     // Nearly all keys are locked in a shard other than the transaction's primary.
     let line = |n| format!("put {}{n:06} {value}\n", if n == 0 { 'a' } else { 'k' });

@@ -9,8 +9,8 @@ use nodenomad_client::{Error, RangeQuery};
 use nodenomad_gateway::{
     Caller, Denied, Host, ReadPurpose, RequiredPermission, SubscribeError, Subscription,
 };
-use nodenomad_model::access::{Rule, Verb};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::metadata::access::{Rule, Verb};
 use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::access_request::Body;

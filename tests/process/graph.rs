@@ -66,7 +66,7 @@ async fn a_million_edges_are_read_extended_and_deleted() {
     let client = cluster.client().await;
     let graph = create(&client).await;
     // The cluster would finish the removal that this test interrupts, but it waits while a restore is reported.
-    let restore = RunKind::Restore(nodenomad_model::key::KeyRange::user());
+    let restore = RunKind::Restore(nodenomad_model::data::key::KeyRange::user());
     let _restore = RunReporter::start(&client, nodenomad_net::exec::Exec::Threads, 1, restore, "history");
     star::Star { edges: 1_000_000, batch: 8192 }.read_extend_and_delete(&client, &graph, 64).await;
 }

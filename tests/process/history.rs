@@ -3,17 +3,17 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use serde_json::{Value, json};
-
-use crate::support::Cluster;
-use crate::support::commands::{eventually, fails, succeeds};
 use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::setting_history::CHANGES_MAX;
+use nodenomad_model::metadata::setting_history::CHANGES_MAX;
 use nodenomad_model::wire::{BackupRunKind, BackupRunState};
 use nodenomad_net::wire::{
     BackupRequest, BackupsGet, ConfigSet, FailureCode, admin_request::Body, backup_request,
 };
+use serde_json::{Value, json};
+
+use crate::support::Cluster;
+use crate::support::commands::{eventually, fails, succeeds};
 
 /// Calls the REST API of the first node.
 struct Rest {

@@ -12,13 +12,11 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::writers::{Writers, verify};
-use crate::support::{Cluster, LOAD_LOCK, NOMAD};
 use nodenomad_cmd::cluster::context_file::Context;
 use nodenomad_cmd::cluster::session::with_identity;
 use nodenomad_http::connection::FIRST_REQUEST_TIMEOUT;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{Authority, Identity};
 use nodenomad_net::kind;
@@ -30,6 +28,9 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
+
+use crate::support::writers::{Writers, verify};
+use crate::support::{Cluster, LOAD_LOCK, NOMAD};
 
 /// How much a node's memory may grow during one phase, with the writers running.
 const GROWTH_MAX_BYTES: u64 = 64 << 20;

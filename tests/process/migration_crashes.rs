@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::job::migration::Stage;
+use nodenomad_model::jobs::job::migration::Stage;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationStatus};
 use nodenomad_replication::replica::parse_directory;

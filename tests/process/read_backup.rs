@@ -12,7 +12,7 @@ use nodenomad_backup::location::Location;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::rows::PartRows;
 use nodenomad_client::StoredRow;
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use serde_json::{Map, Value, json};

@@ -18,13 +18,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::commands::{run, succeeds};
-use crate::support::{Cluster, PROGRAM_OVERRIDE};
 use futures_util::future::join_all;
 use nodenomad_client::{self as client, Client, Error};
-use nodenomad_model::history::{Outcome, Transaction, check_transactions};
+use nodenomad_model::reports::history_checker::{Outcome, Transaction, check_transactions};
 use nodenomad_net::rng::Rng;
 use serde_json::Value;
+
+use crate::support::commands::{run, succeeds};
+use crate::support::{Cluster, PROGRAM_OVERRIDE};
 
 pub const NODES: usize = 4;
 /// The default duration, in seconds.

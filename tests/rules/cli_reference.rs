@@ -8,7 +8,7 @@ use std::path::Path;
 
 use clap_complete::Shell;
 use nodenomad_cmd as cmd;
-use nodenomad_model::config::{self, Allowed, Setting};
+use nodenomad_model::metadata::config::{self, Allowed, Setting};
 
 const REFRESH: &str = "cargo run -- man man; for f in nomad.bash:bash _nomad:zsh nomad.fish:fish _nomad.ps1:powershell nomad.elv:elvish; do \
                        cargo run -- completions ${f#*:} > completions/${f%:*}; done";

@@ -1,17 +1,17 @@
 //! Checks that replica placement scales: 100 nodes and 10,000 shards must be planned within a second. Balance
-//! and the amount of data movement at that size are tested in `src/model/assign/tests.rs`. This test only
+//! and the amount of data movement at that size are tested in `src/model/schedule/assign/tests.rs`. This test only
 //! measures time. It lives here because it reads the real clock, which code in `src/` must not do.
 
 use std::time::{Duration, Instant};
 
-use nodenomad_model::assign::{CandidateNode, ShardPlacement, assign};
-use nodenomad_model::forecast::{forecast, with_state};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
-use nodenomad_model::placement::{Liveness, plan};
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::schedule::assign::{CandidateNode, ShardPlacement, assign};
+use nodenomad_model::schedule::forecast::{forecast, with_state};
+use nodenomad_model::schedule::placement::{Liveness, plan};
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
 use prost::Message;

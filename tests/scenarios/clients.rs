@@ -7,13 +7,13 @@ use futures_util::TryStreamExt;
 use nodenomad_client::{
     Cas, Client, Consistency, Error, ErrorOutcome, Expected, PutOptions, RangeQuery, ReadOptions, Value,
 };
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_simulation::World;
 
 use crate::language::form::{StepArgs, node};
 use crate::language::outcome::Outcome;
 use crate::language::table::OperationKind;
 use crate::runner::duration;
-use nodenomad_simulation::World;
 
 /// The clients of a scenario.
 pub struct Clients {

@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_client::Client;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
     LeadSet, MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, MigrationStatus,
     ShardMerge, ShardSplit,
 };
+use nodenomad_simulation::World;
 use tokio::time::{Instant, sleep};
 
 use crate::faults::Fault;
-use nodenomad_simulation::World;
 
 /// No shard is split once there are this many user shards.
 const SHARDS_MAX: usize = 8;

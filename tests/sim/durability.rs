@@ -28,7 +28,7 @@ use std::time::Duration;
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::wire;
 use nodenomad_node::salvage::log_options;
 use nodenomad_replication::replica::{Replica, directory, is_sole_voter};

@@ -9,9 +9,9 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Membership};
 use nodenomad_replication::raft::types::{decode_entry, membership_to_wire};
 use nodenomad_replication::replica::Replica;

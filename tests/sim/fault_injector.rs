@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use nodenomad_client::Client;
 use nodenomad_machine::disk::sim::{DiskOp, PowerLoss};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_net::rng::Rng;
 use nodenomad_simulation::World;
 use nodenomad_wal::frame::{ParsedBatch, SECTOR, SegmentHeader, read_batch};

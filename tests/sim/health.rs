@@ -6,7 +6,7 @@
 //! | *green again* | within a minute after the faults have ended, health names no problem but a lost machine |
 //!
 //! A machine whose monotonic clock jumps while it is cut off can put the cluster time ahead. Health rightly names that
-//! lead until it is slewed away (`src/model/cluster_time/mod.rs`), so that problem alone has more time after such a fault.
+//! lead until it is slewed away (`src/model/clock/cluster_time/mod.rs`), so that problem alone has more time after such a fault.
 //!
 //! Every failed write counts. No fault cuts a client's links, and a `put` without a class or permissions has no refusal
 //! that a healthy cluster gives: `Error::Full` means a full disk, which health must name. A status that fails or finds
@@ -24,7 +24,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use nodenomad_client::{Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::placement::META_VOTERS_MAX;
+use nodenomad_model::schedule::placement::META_VOTERS_MAX;
 use nodenomad_simulation::{World, first_panic, show_panics, simulate_seed};
 use nodenomad_view::cluster::Health;
 use nodenomad_view::cluster::problems::{Problem, ProblemKind, Subject};

@@ -15,10 +15,10 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::running::Node;
 use nodenomad_replication::replica::Replica;

@@ -21,17 +21,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use nodenomad_model::history::{self, Action, CasOutcome, Operation, Transaction, check_transactions};
+use locks::LockHistory;
+use nodenomad_model::reports::history_checker::{
+    self, Action, CasOutcome, Operation, Transaction, check_transactions,
+};
 use nodenomad_net::rng::Rng;
+use nodenomad_simulation::World;
+use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
+use queues::QueueHistory;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::register_workload::check_histories;
 use crate::totals;
-use locks::LockHistory;
-use nodenomad_simulation::World;
-use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
-use queues::QueueHistory;
 
 /// Number of clients.
 const CLIENTS: u32 = 6;
@@ -363,20 +365,22 @@ impl Worker {
         commands.push(split_args("EXEC"));
         let response = self.send(&commands).await.and_then(|mut response| response.pop());
         let (outcome, replies) = match response {
-            Some(RespReply::Array(Some(replies))) => (history::Outcome::Committed, replies),
-            Some(RespReply::Error(error)) if !is_unknown(&error) => (history::Outcome::Aborted, Vec::new()),
-            Some(RespReply::Error(_)) | None => (history::Outcome::Unknown, Vec::new()),
+            Some(RespReply::Array(Some(replies))) => (history_checker::Outcome::Committed, replies),
+            Some(RespReply::Error(error)) if !is_unknown(&error) => {
+                (history_checker::Outcome::Aborted, Vec::new())
+            }
+            Some(RespReply::Error(_)) | None => (history_checker::Outcome::Unknown, Vec::new()),
             Some(other) => panic!("unexpected reply to EXEC: {other:?}"),
         };
         let name = |letter: &str| u64::from(letter.as_bytes()[0]);
-        let is_known = outcome != history::Outcome::Unknown;
+        let is_known = outcome != history_checker::Outcome::Unknown;
         // A transaction with an unknown outcome may still take effect later.
         let end = if is_known { self.workload.now() } else { u64::MAX };
         let reads =
             letters.iter().zip(&replies).map(|(letter, reply)| (name(letter), numbers(reply))).collect();
         let appends = appends.into_iter().map(|(letter, n)| (name(letter), n)).collect();
         self.workload.transactions.borrow_mut().push(Transaction { begin, end, outcome, reads, appends });
-        (outcome == history::Outcome::Committed).then_some(())
+        (outcome == history_checker::Outcome::Committed).then_some(())
     }
 
     /// Checks the total balance. Returns `None` if the balances cannot be read.

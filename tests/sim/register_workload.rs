@@ -13,13 +13,14 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use nodenomad_client::{Cas, Client, Error, ErrorOutcome, Expected, RangeQuery, Value};
-use nodenomad_model::history::{Action, CasOutcome, Operation, Verdict, check_linearizability};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::reports::history_checker::{
+    Action, CasOutcome, Operation, Verdict, check_linearizability,
+};
 use nodenomad_net::rng::Rng;
+use nodenomad_simulation::World;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
-
-use nodenomad_simulation::World;
 
 /// Number of register keys. They are few, to cause contention, and are spread over all shards.
 const REGISTERS: u64 = 9;

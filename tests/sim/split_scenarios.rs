@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_net::fault::{Armed, Point, arm, disarm};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{MigrationBegin, ShardSplit};

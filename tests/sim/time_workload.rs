@@ -17,17 +17,16 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use nodenomad_client::{Cas, Client, PutOptions, RangeQuery, ReadOptions, Row};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::rng::Rng;
-use tokio::sync::Notify;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::World;
 use nodenomad_simulation::clock_freeze::ClockFreeze;
 use nodenomad_simulation::machine::EPOCH_MS;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 
 /// Number of keys used for historical reads.
 const PAST_KEYS: u64 = 4;

@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Operation, Put, Write, operation};
 use nodenomad_net::wire::{Consistency, ReadTimestampRequest, reply, request};
 use nodenomad_replication::replica::ReadRequest;

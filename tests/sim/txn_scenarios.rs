@@ -2,28 +2,27 @@
 //! a guarantee if its rule is omitted, as a planted bug does.
 //!
 //! Rules that involve only shards, without nodes or clocks, are tested in the same way next to their code, in
-//! `src/model/evaluate/steps/tests/mod.rs`. The keys `a`, `j` and `z` are in three different shards.
+//! `src/model/shard/evaluate/steps/tests/mod.rs`. The keys `a`, `j` and `z` are in three different shards.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::retention::HISTORY_FREE_BYTES;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{COMMIT_LIMIT_MS, PART_OPERATIONS_MAX, TxnId, span_of};
+use nodenomad_model::shard::retention::HISTORY_FREE_BYTES;
+use nodenomad_model::shard::txn::{COMMIT_LIMIT_MS, PART_OPERATIONS_MAX, TxnId, span_of};
 use nodenomad_model::wire::{Operation, ReadSetEntry, Transaction, condition};
 use nodenomad_net::wire::{
     CommitRequest, OutcomeRequest, OutcomeState, ReadTimestampRequest, reply, request,
 };
-use tokio::time::{Instant, sleep};
-
 use nodenomad_simulation::World;
 use nodenomad_simulation::wire_client::{
     WireClient, check, decide, is_applied, key, prepare, put, unchanged,
 };
+use tokio::time::{Instant, sleep};
 
 type ScenarioFuture = LocalBoxFuture<'static, ()>;
 

@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Operation, Put, Write, operation};
 use nodenomad_net::wire::Consistency;
 use nodenomad_replication::raft::silence::SilenceCause;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use nodenomad_client::Client;
 use nodenomad_client::ErrorOutcome;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::rng::Rng;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};

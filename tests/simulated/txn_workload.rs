@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_client::Client;
-use nodenomad_model::evaluate::committed_at;
-use nodenomad_model::history::{self, check_transactions};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::reports::history_checker::{self, check_transactions};
+use nodenomad_model::shard::evaluate::committed_at;
 use nodenomad_model::wire::{self, Refusal, outcome};
 use nodenomad_net::rng::Rng;
 use tokio::task::JoinHandle;
@@ -37,7 +37,7 @@ pub struct TxnWorkload {
     stop: Cell<bool>,
     next: Cell<u64>,
     pub transfers: Cell<u64>,
-    history: RefCell<Vec<history::Transaction>>,
+    history: RefCell<Vec<history_checker::Transaction>>,
 }
 
 struct Worker {
@@ -97,7 +97,7 @@ impl TxnWorkload {
         let history = self.history.borrow();
         if let Err(anomaly) = check_transactions(&history) {
             let named = match &anomaly {
-                history::Anomaly::Circle { transactions, .. } => transactions.as_slice(),
+                history_checker::Anomaly::Circle { transactions, .. } => transactions.as_slice(),
                 _ => &[],
             };
             let named: Vec<_> = named.iter().map(|n| &history[*n]).collect();
@@ -106,9 +106,9 @@ impl TxnWorkload {
         let count = |outcome| history.iter().filter(|txn| txn.outcome == outcome).count();
         TxnSummary {
             transfers: self.transfers.get(),
-            committed: count(history::Outcome::Committed),
-            aborted: count(history::Outcome::Aborted),
-            unknown: count(history::Outcome::Unknown),
+            committed: count(history_checker::Outcome::Committed),
+            aborted: count(history_checker::Outcome::Aborted),
+            unknown: count(history_checker::Outcome::Unknown),
         }
     }
 
@@ -229,7 +229,7 @@ impl Worker {
     async fn read_lists(&self, letters: &[&str]) -> Option<()> {
         let begin = self.work.now();
         let (_, reads) = self.lists(letters).await?;
-        self.record(begin, history::Outcome::Committed, reads, Vec::new());
+        self.record(begin, history_checker::Outcome::Committed, reads, Vec::new());
         Some(())
     }
 
@@ -261,9 +261,9 @@ impl Worker {
         let outcome = self.client.commit(snapshot, transaction).await;
         let is_expired = matches!(&outcome.kind, Some(outcome::Kind::Refused(refused)) if refused.reason() == Refusal::Forgotten);
         let recorded = match committed_at(&outcome) {
-            Some(_) => history::Outcome::Committed,
-            None if is_expired => history::Outcome::Unknown,
-            None => history::Outcome::Aborted,
+            Some(_) => history_checker::Outcome::Committed,
+            None if is_expired => history_checker::Outcome::Unknown,
+            None => history_checker::Outcome::Aborted,
         };
         self.record(begin, recorded, reads, appends);
     }
@@ -271,11 +271,17 @@ impl Worker {
     fn record(
         &self,
         begin: u64,
-        outcome: history::Outcome,
+        outcome: history_checker::Outcome,
         reads: Vec<(u64, Vec<u64>)>,
         appends: Vec<(u64, u64)>,
     ) {
         let end = self.work.now();
-        self.work.history.borrow_mut().push(history::Transaction { begin, end, outcome, reads, appends });
+        self.work.history.borrow_mut().push(history_checker::Transaction {
+            begin,
+            end,
+            outcome,
+            reads,
+            appends,
+        });
     }
 }

@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodenomad_model::evaluate::committed_at;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::span_of;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::evaluate::committed_at;
+use nodenomad_model::shard::txn::span_of;
 use nodenomad_model::wire::{
     Condition, Decide, Identity, Operation, Outcome, Prepare, Put, ReadSetEntry, Step, Transaction,
     condition, operation, outcome, read_set_entry, step,

@@ -6,23 +6,23 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::data::collection::consumer_groups::{Group, PendingEntry};
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::stream::Stream;
+use nodenomad_model::data::collection::{
+    Changes, Collection, CollectionError, End, Kind, PageNumber, Pages, field_expiry,
+};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 use tokio::time::Instant;
 
 use super::page_cache::PageCache;
 use super::record::Element;
 use super::row_buffer::{BufferedRow, RowBuffer};
 use crate::collections::{COPY_TIMEOUT, CollectionHead};
-use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::Stream;
-use nodenomad_model::collection::{
-    Changes, Collection, CollectionError, End, Kind, PageNumber, Pages, field_expiry,
-};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
 
 /// The decoder has checked that the elements fit their collection.
 const MISPLACED: CollectionError = CollectionError::Damaged("an element does not fit its collection");

@@ -5,6 +5,15 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use nodenomad_client::{Client, Error};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, KeyRange};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::Conflict;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::{HistoryHold, backup_request};
+use nodenomad_node::serve::function_rows::catalog_key;
 
 use super::definitions::merge_function;
 use super::framing::{LINE_MAX_BYTES, Totals};
@@ -12,15 +21,6 @@ use super::key_reader::KeyReader;
 use super::record::{Record, exported_range};
 use crate::catalog::{Catalog, Definition};
 use crate::history_hold::{HistoryHoldGuard, send_backup_request};
-use nodenomad_client::{Client, Error};
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::Conflict;
-use nodenomad_model::key::{Database, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::rng::Rng;
-use nodenomad_net::wire::{HistoryHold, backup_request};
-use nodenomad_node::serve::function_rows::catalog_key;
 
 pub struct ExportOptions {
     /// A prefix of keys in database 0. If it is empty, the export has all databases and the Redis functions.

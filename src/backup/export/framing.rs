@@ -4,15 +4,15 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::stream::Id;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::wording::counted;
 use ring::digest::{Context, SHA256};
 use serde_json::Value;
 
 use super::json::{Members, Parsed};
 use super::record::{Content, Element, FORMAT_VERSION, KeyRecord, Record, VERSION_FIELD, exported_range};
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::stream::Id;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::wording::counted;
 
 /// The maximum length of a line. It fits the largest value, even if JSON needs six bytes to escape each of its bytes.
 pub const LINE_MAX_BYTES: usize = 128 << 20;

@@ -2,17 +2,18 @@
 //!
 //! An import only adds definitions. Those that the cluster already has stay, so a repeated import plans the rest.
 
+use nodenomad_client::schema::SchemaError;
+use nodenomad_client::{Client, Effects, Error};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::bulk::{Operation, Plan, Request};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_net::wire::{MergeFunction, outbox_request};
+
 use super::definitions::merge_function;
 use super::record::Record;
 use crate::catalog::{Catalog, Definition, DefinitionChanges, compare};
 use crate::functions::StoredFunctions;
 use crate::graphs::repair_graphs;
-use nodenomad_client::schema::SchemaError;
-use nodenomad_client::{Client, Effects, Error};
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::{Operation, Plan, Request};
-use nodenomad_model::key::KeyRange;
-use nodenomad_net::wire::{MergeFunction, outbox_request};
 
 pub struct ImportPlan {
     pub spans: Plan,

@@ -11,17 +11,18 @@
 //! | available writes | is skipped if the cluster holds it unchanged, and refused otherwise |
 //! | view target, memory | is refused |
 
+use nodenomad_client::{Client, Error};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::bulk::{Kind, Span};
+use nodenomad_net::rng::Rng;
+
 use super::collection_writer::CollectionWriter;
 use super::framing::{Decoder, FormatError};
 use super::import_plan::ImportPlan;
 use super::key_reader::KeyReader;
 use super::record::{Content, KeyRecord, Record, exported_range};
 use super::row_buffer::{BufferedRow, RowBuffer};
-use nodenomad_client::{Client, Error};
-use nodenomad_model::bulk::{Kind, Span};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::RowKind;
-use nodenomad_net::rng::Rng;
 
 pub struct ImportOptions {
     /// Only check the lines and the plan.

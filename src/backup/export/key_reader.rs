@@ -7,22 +7,22 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_client::{Client, Error, StoredRow};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::consumer_groups::Group;
+use nodenomad_model::data::collection::dict::{Hash, INLINE_ENTRIES_MAX, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::{Collection, CollectionError, Kind, Pages, field_expiry};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_net::fault::{Knob, knob};
 
 use super::page_cache::{PageCache, capacity_bytes, damaged};
 use super::record::{Content, Element, KeyRecord};
 use crate::collections::CollectionHead;
 use crate::cursor::RowCursor;
-use nodenomad_client::{Client, Error, StoredRow};
-use nodenomad_model::collection::consumer_groups::Group;
-use nodenomad_model::collection::dict::{Hash, INLINE_ENTRIES_MAX, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Collection, CollectionError, Kind, Pages, field_expiry};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Knob, knob};
 
 /// A record ends once it has this many elements, or once they have this many bytes.
 const RECORD_ELEMENTS: usize = 1_000;

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-
 use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
-use nodenomad_model::collection::{CollectionError, PageNumber, Pages};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::{CollectionError, PageNumber, Pages};
+use nodenomad_model::data::key::Key;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::FailureCode;
 

@@ -1,19 +1,19 @@
 //! The lines of an export, and their JSON form. Parsing checks everything that one line can show.
 
 use bytes::Bytes;
+use nodenomad_client::schema::Schema;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::stream::Id;
+use nodenomad_model::data::key::{Database, Key, KeyError, KeyRange};
+use nodenomad_model::metadata::class::PrefixClass;
+use nodenomad_model::shard::fence::prefix_range;
+use nodenomad_model::wire::ClassRecord;
+use nodenomad_sql::views::ViewQuery;
 
 use super::json::{Members, Object, Parsed};
 use crate::catalog::Definition;
 use crate::manifest::StoredView;
-use nodenomad_client::schema::Schema;
-use nodenomad_model::class::PrefixClass;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::stream::Id;
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::ClassRecord;
-use nodenomad_sql::views::ViewQuery;
 
 pub const FORMAT_VERSION: u64 = 1;
 /// The first member of the header.

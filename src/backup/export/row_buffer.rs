@@ -1,15 +1,15 @@
 //! Writes rows verbatim, in their order and in transactions of bounded size.
 
 use bytes::Bytes;
-use tokio::time::sleep;
-
-use crate::row_writes::RowWrites;
 use nodenomad_client::{Client, Effects, Error, TRIES_MAX};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::rng::Rng;
+use tokio::time::sleep;
+
+use crate::row_writes::RowWrites;
 
 /// A transaction ends once it has this many rows, or this many bytes.
 const BATCH_ROWS: usize = 4_096;

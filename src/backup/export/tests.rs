@@ -1,16 +1,16 @@
 //! Tests of the format.
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::stream::Id;
+use nodenomad_model::data::key::Database;
+use nodenomad_model::metadata::class::{Class, PrefixClass};
 
 use super::framing::{Decoder, FormatError, Totals};
 use super::record::{Content, Element, KeyRecord, Record, is_header};
 use crate::catalog::Definition;
 use crate::manifest::StoredView;
-use nodenomad_model::class::{Class, PrefixClass};
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::stream::Id;
-use nodenomad_model::key::Database;
-use nodenomad_model::time::Timestamp;
 
 const BINARY: Bytes = Bytes::from_static(b"\xff\x00");
 const HEADER: &str = r#"{"nomad_export":1,"ts_text":"7","prefix":""}"#;

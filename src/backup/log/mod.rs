@@ -20,7 +20,7 @@
 //! ## Durability and crash safety
 //!
 //! A segment is valid once all its files exist. Only then does the writer report it to the cluster, which
-//! retains its history from the segment's end on ([`nodenomad_model::backup`]). The writer always finds the
+//! retains its history from the segment's end on ([`nodenomad_model::metadata::backup`]). The writer always finds the
 //! end of the log in the files, never in the cluster metadata.
 //!
 //! | failure | consequence |

@@ -13,6 +13,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::StoredRow;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_net::exec::Exec;
 
 use super::inherited::inherited_catalog;
 use super::point::RestorePoint;
@@ -22,10 +26,6 @@ use crate::error::BackupError;
 use crate::manifest::{BackupPart, ChunkRef, Manifest};
 use crate::repository::Repository;
 use crate::rows::PartRows;
-use nodenomad_client::StoredRow;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
 
 /// The default size of the in-memory sort buffer.
 pub const SORT_BUFFER_BYTES: usize = 256 << 20;

@@ -4,14 +4,14 @@
 //! time cannot be restored. Selecting a restore point reads no rows.
 
 use futures_util::stream::{self, BoxStream, StreamExt};
+use nodenomad_client::StoredRow;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_net::exec::Exec;
 
 use super::segment::{LogStore, Segment, contiguous_segments};
 use crate::error::BackupError;
 use crate::manifest::Manifest;
 use crate::repository::{ManifestRef, Repository};
-use nodenomad_client::StoredRow;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
 
 /// The number of files that are fetched concurrently. Most files are small, and a bucket has high latency.
 const CONCURRENT_FILES: usize = 16;

@@ -15,13 +15,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nodenomad_client::StoredRow;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_net::exec::Exec;
+
 use crate::chunk::{ChunkReader, ChunkWriter};
 use crate::error::{BackupError, Damage};
 use crate::location::LocationError;
 use crate::repository::Repository;
-use nodenomad_client::StoredRow;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
 
 const HOUR_MS: u64 = 3_600_000;
 /// The longest interval that a segment covers. A segment that overlaps an hour is therefore in the folder of

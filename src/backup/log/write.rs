@@ -18,6 +18,15 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use nodenomad_client::{Client, Error, StoredRow};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::version_bytes;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
+use nodenomad_model::metadata::class::{Classes, Storage};
+use nodenomad_model::wire::BackupLog;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::backup_request::Body;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -31,15 +40,6 @@ use crate::history_hold::send_backup_request;
 use crate::manifest::{Manifest, user_key_bounds};
 use crate::migration_rows::MigrationLog;
 use crate::repository::ManifestRef;
-use nodenomad_client::{Client, Error, StoredRow};
-use nodenomad_model::class::{Classes, Storage};
-use nodenomad_model::feed::version_bytes;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::BackupLog;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::wire::backup_request::Body;
 
 /// How often a segment is written. Losing all nodes loses the changes of this interval, plus those made while
 /// the segment was being written.

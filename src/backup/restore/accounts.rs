@@ -5,17 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use prost::Message;
-
-use crate::catalog_rows::CatalogRows;
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::config;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::config;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{CredentialRecord, RoleRecord, UserRecord};
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{
     AccessList, AccessReply, AccessRequest, ConfigSet, RolePut, UserAdd, admin_request,
 };
+use prost::Message;
+
+use crate::catalog_rows::CatalogRows;
 
 #[derive(Debug, Default)]
 pub(super) struct AccountChanges {

@@ -1,11 +1,12 @@
-//! What a restore reports to the cluster for the record of history cuts ([`nodenomad_model::history_cut`]).
+//! What a restore reports to the cluster for the record of history cuts ([`nodenomad_model::jobs::history_cut`]).
+
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::jobs::data_job::OnConflict;
+use nodenomad_model::jobs::data_job::wire::{Range, RestoreBackup};
+use nodenomad_model::jobs::history_cut::enclosing;
 
 use super::plan::RestoreOptions;
 use super::{KeyMapping, RestoreJob, Source};
-use nodenomad_model::data_job::OnConflict;
-use nodenomad_model::data_job::wire::{Range, RestoreBackup};
-use nodenomad_model::history_cut::enclosing;
-use nodenomad_model::time::Timestamp;
 
 /// More gaps are reported as one range.
 const GAPS_MAX: usize = 16;

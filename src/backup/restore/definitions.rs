@@ -9,6 +9,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_client::schema::{OnProgress, Schema, UnfinishedMigration};
+use nodenomad_client::{Client, Error};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::{Classes, PrefixClass, Storage};
+use nodenomad_model::wording::counted;
+use nodenomad_net::wire::ClassChange;
+use nodenomad_node::serve::function_rows::catalog_key;
 
 use super::functions::{FunctionChanges, FunctionScope};
 use super::translation::{Translation, has_same_rules, is_graph};
@@ -17,16 +27,6 @@ use crate::catalog::{Catalog, Definition, DefinitionChanges, class_change, compa
 use crate::catalog_rows::CatalogRows;
 use crate::error::{BackupError, format_time};
 use crate::row_writes::RowWrites;
-use nodenomad_client::schema::{OnProgress, Schema, UnfinishedMigration};
-use nodenomad_client::{Client, Error};
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::{Classes, PrefixClass, Storage};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wording::counted;
-use nodenomad_net::wire::ClassChange;
-use nodenomad_node::serve::function_rows::catalog_key;
 
 /// What the user has asked for, and is allowed to do.
 #[derive(Clone, Copy)]

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use crate::catalog_rows::read_functions;
-use crate::functions::{RestoredFunctions, StoredFunctions};
 use nodenomad_client::{Client, Error};
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_net::wire::MergeFunction;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_node::serve::function_rows::{catalog_key, merge_function_name};
+
+use crate::catalog_rows::read_functions;
+use crate::functions::{RestoredFunctions, StoredFunctions};
 
 const LIBRARIES_STAY: &str = "the cluster's Redis function libraries differ from the backup's, and stay as they are; \
                               --replace-definitions restores them in a restore of all keys";

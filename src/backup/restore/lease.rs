@@ -1,17 +1,19 @@
-//! The data job of a restore from a backup ([`nodenomad_model::data_job`]). It reserves the target, and can freeze it.
+//! The data job of a restore from a backup ([`nodenomad_model::jobs::data_job`]). It reserves the target, and can freeze it.
 //!
 //! The client holds the job as a lease. If its reports stop for [`RESTORE_LEASE_MS`], the cluster refuses its further
 //! writes, releases the target, and ends the job as incomplete.
 
 use std::time::Duration;
 
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::jobs::data_job::wire::{GetJob, OrderJob};
+use nodenomad_model::jobs::data_job::{
+    JobClaim, JobOrder, JobRequest, JobState, JobStatus, RESTORE_LEASE_MS,
+};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{RestoreJob, RestoreProgress, request_error};
-use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::data_job::wire::{GetJob, OrderJob};
-use nodenomad_model::data_job::{JobClaim, JobOrder, JobRequest, JobState, JobStatus, RESTORE_LEASE_MS};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(RESTORE_LEASE_MS / 10);
 /// How long a restore waits for its own freeze, and for the end of an earlier restore whose client has gone.

@@ -1,21 +1,21 @@
-//! What a restore must know to resolve a history cut ([`nodenomad_model::history_cut`]).
+//! What a restore must know to resolve a history cut ([`nodenomad_model::jobs::history_cut`]).
 //!
 //! Such a restore is a three-way merge. The backup has the lost writes, and the cluster's history since the cut shows
-//! the keys that clients have written or deleted since ([`nodenomad_model::delete_record`]). Those keys stay. After a
+//! the keys that clients have written or deleted since ([`nodenomad_model::shard::delete_record`]). Those keys stay. After a
 //! recovery, every other key becomes as it is in the backup, which removes it if the backup lacks it.
 
 use std::collections::BTreeMap;
 
 use futures_util::TryStreamExt;
+use nodenomad_client::{Client, Error};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::jobs::data_job::range_arguments;
+use nodenomad_model::jobs::history_cut::{CutRange, subtract};
+use nodenomad_model::shard::delete_record::{KeyWrites, parse_revert_marker};
 
 use super::{RestoreJob, Source};
 use crate::row_writes::all_pages;
-use nodenomad_client::{Client, Error};
-use nodenomad_model::data_job::range_arguments;
-use nodenomad_model::delete_record::{KeyWrites, parse_revert_marker};
-use nodenomad_model::history_cut::{CutRange, subtract};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 
 /// The keys in which a restore resolves cuts. Empty for any other restore.
 #[derive(Clone, Debug, Default)]

@@ -7,6 +7,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::{Effects, Error, Snapshot, StoredRow, TRIES_MAX};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::may_have_pages;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::data_job::RestoreReport;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::rng::Rng;
 use tokio::time::sleep;
 
 use super::lost_writes::LostWrites;
@@ -17,14 +25,6 @@ use crate::conflicts::{Candidate, Resolver};
 use crate::error::BackupError;
 use crate::resume::same_expiry;
 use crate::row_writes::{BACKOFF, RowWrites, all_pages, owner_of};
-use nodenomad_client::{Effects, Error, Snapshot, StoredRow, TRIES_MAX};
-use nodenomad_model::collection::may_have_pages;
-use nodenomad_model::data_job::RestoreReport;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::rng::Rng;
 
 /// One pass over a backup.
 pub(super) struct Merge<'m> {

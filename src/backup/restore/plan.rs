@@ -3,6 +3,19 @@
 //! The backup is read in advance only for the key ranges that have a unique field, a size limit, the memory tier,
 //! available writes, or a schema or view that the backup does not have there.
 
+use nodenomad_client::schema::{Schema, Violation};
+use nodenomad_client::{Effects, Error, StoredRow};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::bulk::{self, Action, Kind, Operation, Request};
+use nodenomad_model::jobs::data_job::wire::{Range, RestoreBackup};
+use nodenomad_model::jobs::data_job::{JobKind, JobRequest, OnConflict, RestoreChoice};
+use nodenomad_model::metadata::access::{Permissions, Verb};
+use nodenomad_model::reason;
+use nodenomad_model::requests::lock;
+use nodenomad_model::wording::counted;
+
 use super::accounts::AccountChanges;
 use super::definitions::{DefinitionOptions, DefinitionPlan};
 use super::lost_writes::LostWrites;
@@ -17,18 +30,6 @@ use crate::log::overlay::LogOverlay;
 use crate::manifest::Manifest;
 use crate::size_limit::{LimitedClass, counted_bytes, limited_classes};
 use crate::views::hidden_views;
-use nodenomad_client::schema::{Schema, Violation};
-use nodenomad_client::{Effects, Error, StoredRow};
-use nodenomad_model::access::{Permissions, Verb};
-use nodenomad_model::bulk::{self, Action, Kind, Operation, Request};
-use nodenomad_model::data_job::wire::{Range, RestoreBackup};
-use nodenomad_model::data_job::{JobKind, JobRequest, OnConflict, RestoreChoice};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::lock;
-use nodenomad_model::reason;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wording::counted;
 
 /// What a restore does beyond writing the keys and creating the missing definitions.
 #[derive(Clone, Copy, Debug, Default)]

@@ -3,6 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use futures_util::TryStreamExt;
+use nodenomad_client::{Error, RangeQuery, ReadOptions, StoredRow};
+use nodenomad_model::data::collection::may_have_pages;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 
 use super::{KeyMapping, RestoreJob, Source, shift_expiry};
 use crate::collections::CollectionHead;
@@ -11,10 +15,6 @@ use crate::log::overlay::MergedRows;
 use crate::manifest::BackupPart;
 use crate::resume::{EXPIRY_TOLERANCE_MS, already_restored};
 use crate::rows::PartRows;
-use nodenomad_client::{Error, RangeQuery, ReadOptions, StoredRow};
-use nodenomad_model::collection::may_have_pages;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
 
 /// The unexpired rows of one span, under the backup's names.
 pub(super) struct SpanRows<'r> {

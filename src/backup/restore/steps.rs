@@ -13,6 +13,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 
+use nodenomad_client::schema::Phase;
+use nodenomad_client::{Effects, Error, StoredRow};
+use nodenomad_model::data::collection::field_expiry::first_expiry_ms;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::data_job::{OnConflict, RestoreReport};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::wording::counted;
 use parking_lot::Mutex;
 
 use super::lease::Lease;
@@ -24,14 +32,6 @@ use crate::graphs::repair_graphs;
 use crate::log::overlay::LogOverlay;
 use crate::manifest::Manifest;
 use crate::row_writes::owner_of;
-use nodenomad_client::schema::Phase;
-use nodenomad_client::{Effects, Error, StoredRow};
-use nodenomad_model::access::Verb;
-use nodenomad_model::collection::field_expiry::first_expiry_ms;
-use nodenomad_model::data_job::{OnConflict, RestoreReport};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::wording::counted;
 
 /// The result of a complete restore.
 #[derive(Clone, Debug, Default)]

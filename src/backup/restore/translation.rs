@@ -11,14 +11,14 @@
 
 use std::mem::discriminant;
 
+use nodenomad_client::schema::Schema;
+use nodenomad_model::metadata::class::PrefixClass;
+use nodenomad_model::metadata::system::NAME_MAX_BYTES;
+use nodenomad_model::shard::fence::{prefix_range, prefixes_overlap};
 use serde_json::{Map, Value};
 
 use crate::catalog::{Catalog, Definition};
 use crate::manifest::StoredView;
-use nodenomad_client::schema::Schema;
-use nodenomad_model::class::PrefixClass;
-use nodenomad_model::fence::{prefix_range, prefixes_overlap};
-use nodenomad_model::system::NAME_MAX_BYTES;
 
 pub(super) struct Translation<'t> {
     /// The selected prefix, and its replacement. Both are empty for all keys.
@@ -142,8 +142,9 @@ fn moved_schema(text: &str, name: String, prefix: &str) -> Option<Definition> {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::metadata::class::Class;
+
     use super::*;
-    use nodenomad_model::class::Class;
 
     fn class(prefix: &str, ttl: &str) -> Definition {
         Definition::Class(

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use nodenomad_model::data::feed::{Change, ChangeKind};
+use nodenomad_model::data::key::Key;
 
 use crate::kv::Value;
-use nodenomad_model::feed::{Change, ChangeKind};
-use nodenomad_model::key::Key;
 
 /// Approximate memory of an entry in addition to its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
@@ -161,8 +161,9 @@ fn entry_bytes(key: &Key, content: &Content) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::clock::time::Timestamp;
+
     use super::*;
-    use nodenomad_model::time::Timestamp;
 
     fn key(name: &str) -> Key {
         Key::from_name(name.as_bytes()).unwrap()

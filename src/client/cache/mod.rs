@@ -26,6 +26,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::ChangeSet;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_net::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -35,10 +39,6 @@ use super::error::Error;
 use super::kv::{Client, ReadOptions, Value};
 use super::watch::Watch;
 use entries::Entries;
-use nodenomad_model::feed::ChangeSet;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::backoff::Backoff;
 
 /// The staleness bound of [`Client::cached`].
 pub const CACHE_STALENESS_DEFAULT: Duration = Duration::from_secs(1);

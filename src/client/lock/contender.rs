@@ -1,4 +1,4 @@
-//! The steps of one contender for a lock: acquire, renew and release. [`nodenomad_model::lock`] describes the protocol.
+//! The steps of one contender for a lock: acquire, renew and release. [`nodenomad_model::requests::lock`] describes the protocol.
 //!
 //! A step keeps no state apart from the lock's keys, in which it finds the contender by its holder ID. Any step can
 //! therefore be repeated after any error, in this process or through any gateway.
@@ -8,6 +8,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{Change, ChangeKind};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::requests::lock::{self, CONTENDERS_MAX, Entry, FLOOR_TTL, Ticket};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::FailureCode;
 use tokio::time::{Instant, sleep_until};
 
 use super::stored::{LockGrant, QueueView, Queued, StoredLock, entry_of_holder, ticket_in};
@@ -17,14 +25,6 @@ use crate::kv::{Client, Expected, Value};
 use crate::lease::renewal_interval;
 use crate::range::RangeQuery;
 use crate::txn::{BranchOperation, Branches, Txn};
-use nodenomad_model::feed::{Change, ChangeKind};
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
-use nodenomad_model::lock::{self, CONTENDERS_MAX, Entry, FLOOR_TTL, Ticket};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::FailureCode;
 
 /// One contender for one lock.
 pub struct Contender {

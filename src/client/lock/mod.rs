@@ -18,7 +18,7 @@
 //! ```
 //!
 //! An election is a lock whose holder publishes a value. This module repeats the steps of a [`Contender`], as the
-//! clients of a gateway do. [`nodenomad_model::lock`] describes the protocol.
+//! clients of a gateway do. [`nodenomad_model::requests::lock`] describes the protocol.
 
 mod stored;
 mod contender;
@@ -30,6 +30,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::requests::lock::{TTL_DEFAULT, holder_id};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -37,9 +40,6 @@ use super::error::{Cause, Error};
 use super::kv::Client;
 use super::lease::{Lease, LeaseLost, Leased, RETRY_PAUSE};
 use super::txn::Txn;
-use nodenomad_model::key::Key;
-use nodenomad_model::lock::{TTL_DEFAULT, holder_id};
-use nodenomad_model::time::Timestamp;
 
 pub use contender::{AcquireStep, Contender, StepOutcome};
 pub use stored::{LockGrant, StoredLock};

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{Change, ChangeKind};
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::requests::lock::{self, CONTENDERS_MAX, Entry, LockKeys, Ticket};
 
 use crate::error::Error;
 use crate::kv::{Client, Expected, FoundRow, ReadOptions, Value};
 use crate::range::{RangeQuery, Row};
-use nodenomad_model::feed::{Change, ChangeKind};
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::lock::{self, CONTENDERS_MAX, Entry, LockKeys, Ticket};
-use nodenomad_model::time::Timestamp;
 
 /// Contenders that join at the same time can overfill a queue, so a scan reads beyond its limit.
 const SCANNED_MAX: u64 = 4 * CONTENDERS_MAX as u64;

@@ -5,6 +5,14 @@
 
 use std::time::Duration;
 
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::wire::{FieldName, SchemaProgress};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{SchemaApply, schema_request};
+use nodenomad_schema::{
+    Change, Impact, Index, REPLACED_INDEXES_SINCE, RowRole, Schema, StoredSchema, Violation, compare,
+};
+
 use super::check::{Duplicates, validate};
 use super::error::SchemaError;
 use super::pages::{OnProgress, Phase};
@@ -12,13 +20,6 @@ use crate::effects::Effects;
 use crate::error::Error;
 use crate::kv::Client;
 use crate::range::StoredRow;
-use nodenomad_model::access::Verb;
-use nodenomad_model::wire::{FieldName, SchemaProgress};
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{SchemaApply, schema_request};
-use nodenomad_schema::{
-    Change, Impact, Index, REPLACED_INDEXES_SINCE, RowRole, Schema, StoredSchema, Violation, compare,
-};
 
 /// Minimum time to wait for a change to come into force.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);

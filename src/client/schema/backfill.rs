@@ -3,16 +3,17 @@
 //! A backfill transaction only names rows. Its coordinator reads them and writes their entries, with the rows in the
 //! read set. A row that is written after the scan needs no backfill, because its writer has added the entries.
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::wire::{Check, Delete, Operation, Owner, Transaction, operation};
+use nodenomad_schema::{RowRole, StoredSchema};
+
 use super::pages::{OnProgress, Phase};
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
 use crate::range::StoredRow;
 use crate::retry::{Retry, RetryKind};
 use crate::write::WriteOutcome;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Check, Delete, Operation, Owner, Transaction, operation};
-use nodenomad_schema::{RowRole, StoredSchema};
 
 pub(super) fn operation_on(key: &Key, change: operation::Change) -> Operation {
     Operation { key: key.to_bytes(), condition: None, change: Some(change) }

@@ -3,6 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::wire::IndexRecord;
+use nodenomad_schema::{Schema, StoredSchema, Violation};
 
 use super::error::SchemaError;
 use super::pages::{OnProgress, Page, Phase};
@@ -10,10 +14,6 @@ use super::rewrite::parse_row;
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
 use crate::range::StoredRow;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::IndexRecord;
-use nodenomad_schema::{Schema, StoredSchema, Violation};
 
 /// Maximum number of problems that a report describes.
 pub const EXAMPLES_MAX: usize = 10;

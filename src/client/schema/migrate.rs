@@ -8,6 +8,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::jobs::bulk::{self, Request};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::wire::{Operation, Owner, Put, ReadSetEntry, Transaction, operation, read_set_entry};
+use nodenomad_schema::StoredSchema;
 
 use super::apply::SchemaPlan;
 use super::error::SchemaError;
@@ -19,12 +25,6 @@ use crate::effects::Effects;
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
 use crate::range::StoredRow;
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::{self, Request};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Operation, Owner, Put, ReadSetEntry, Transaction, operation, read_set_entry};
-use nodenomad_schema::StoredSchema;
 
 fn read_of(key: &Key) -> ReadSetEntry {
     ReadSetEntry { what: Some(read_set_entry::What::Key(key.to_bytes())), ..ReadSetEntry::default() }

@@ -1,14 +1,14 @@
 //! Reads a range in pages that each have their own snapshot, so that a job of any length stays within the MVCC history.
 
 use futures_util::TryStreamExt;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_net::fault::{Knob, knob};
 
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
 use crate::range::{RangeQuery, StoredRow};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Knob, knob};
 
 /// Maximum number of rows in a page.
 pub(super) const PAGE_ROWS: usize = 512;

@@ -1,6 +1,12 @@
 //! Checks all results of a migration before its first write. A dry run is this check alone, so it predicts the run.
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
+use nodenomad_model::jobs::bulk::{Operation, Request};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_net::compile_once;
+use nodenomad_schema::{Impact, Schema};
 
 use super::apply::SchemaPlan;
 use super::check::{CheckReport, validate};
@@ -12,12 +18,6 @@ use super::unique::{Groups, UniqueValues};
 use crate::error::Error;
 use crate::kv::Client;
 use crate::range::StoredRow;
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::{Operation, Request};
-use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::compile_once;
-use nodenomad_schema::{Impact, Schema};
 
 /// Number of changed rows that a preview shows.
 pub const PREVIEW_ROWS: usize = 5;

@@ -14,6 +14,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::wire::{Put, Transaction, operation};
+use nodenomad_schema::index::{PROGRESS_ID, fingerprint, progress_key};
+use nodenomad_schema::{Index, StoredSchema};
 use prost::Message;
 
 use super::backfill::operation_on;
@@ -21,12 +27,6 @@ use super::rewrite::{Migration, ValueWord};
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
 use crate::range::StoredRow;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ClusterVersion;
-use nodenomad_model::wire::{Put, Transaction, operation};
-use nodenomad_schema::index::{PROGRESS_ID, fingerprint, progress_key};
-use nodenomad_schema::{Index, StoredSchema};
 
 /// From this version on, progress rows record a cut, and the time of the schema's new version.
 pub(super) const MIGRATION_MARKS_SINCE: ClusterVersion = ClusterVersion(6);

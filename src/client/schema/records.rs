@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
-
-use crate::error::{Cause, Error};
-use crate::kv::Client;
-use crate::range::RangeQuery;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::wire::SchemaRecord;
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{SchemaGet, SchemaRequest, admin_request, schema_request};
 use nodenomad_schema::{Schema, StoredSchema};
+
+use crate::error::{Cause, Error};
+use crate::kv::Client;
+use crate::range::RangeQuery;
 
 /// The schemas in a response.
 pub(super) struct Records {

@@ -3,13 +3,14 @@
 //! Each correction has its row and its entry in the read set. A page is compared again until it needs no correction.
 //! As in a backfill, the coordinator computes a missing entry from its row.
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::wire::{Check, Delete, Owner, ReadSetEntry, Transaction, operation, read_set_entry};
+use nodenomad_schema::StoredSchema;
+
 use super::backfill::operation_on;
 use super::check::{CheckReport, WrongEntry};
 use crate::error::Error;
 use crate::kv::Client;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Check, Delete, Owner, ReadSetEntry, Transaction, operation, read_set_entry};
-use nodenomad_schema::StoredSchema;
 
 /// The number of corrections in one transaction, unless it conflicts.
 const BATCH_ENTRIES: usize = 256;

@@ -8,10 +8,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use bytes::Bytes;
-
-use crate::range::StoredRow;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_query::{
     BinaryOp, Dialect, Expr, Extension, Function, Parser, StoredValue, SyntaxError, UnaryOp, Value,
     describe_hidden, json,
@@ -20,6 +18,8 @@ use nodenomad_schema::index::progress_key;
 use nodenomad_schema::{
     JsonType, PROPERTY_NESTING_MAX, RowRole, Schema, Shape, StoredSchema, VERTEX_MAX_BYTES,
 };
+
+use crate::range::StoredRow;
 
 /// Maximum length of the description that each transaction of a migration stores.
 const DESCRIPTION_CHARS_MAX: usize = 300;
@@ -393,8 +393,9 @@ fn replace_fields(object: &[u8], changed: &[(&str, Option<String>)]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::clock::time::Timestamp;
+
     use super::*;
-    use nodenomad_model::time::Timestamp;
 
     const PLAIN: &str = r#"{"title": "t", "x-prefix": "/"}"#;
 

@@ -7,11 +7,12 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_schema::{StoredSchema, Violation};
+
 use super::check::entries_of;
 use super::rewrite::Migration;
 use crate::range::StoredRow;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_schema::{StoredSchema, Violation};
 
 /// Maximum number of rows that a migration changes together because they exchange unique values.
 #[doc(hidden)]
@@ -167,10 +168,11 @@ fn size(entry: &Key, taker: &Option<Position>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use nodenomad_model::row::RowKind;
-    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::clock::time::Timestamp;
+    use nodenomad_model::data::row::RowKind;
     use nodenomad_schema::Schema;
+
+    use super::*;
 
     fn key(n: u64) -> Key {
         Key::from_name(format!("/{n:05}").as_bytes()).unwrap()

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::transport::Address;
+use nodenomad_net::wire::{self as net, FailureCode, reply, request};
 use tokio::time::Instant;
 
 use super::fake::{FakeCluster, Fault, failure, key, nodes};
 use super::network::{ALL, MemberState};
 use crate::cluster::{MAP_ATTEMPT_MS, TIMEOUT_DEFAULT_MS};
 use crate::{Cause, Client, Consistency, Error, Options, RangeQuery, ReadOptions};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::transport::Address;
-use nodenomad_net::wire::{self as net, FailureCode, reply, request};
 
 const LETTERS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
 

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::requests::admission::{Overload, SendWindow};
+use nodenomad_model::requests::shared_write::SHARED_WRITES_MAX;
+use nodenomad_model::wire::{Outcome, Refusal, Refused};
+use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, reply, request};
 
 use super::fake::{FakeCluster, Fault, failure, identities, nodes};
 use crate::cluster::TIMEOUT_DEFAULT_MS;
 use crate::{Client, Error};
-use nodenomad_model::admission::{Overload, SendWindow};
-use nodenomad_model::id::NodeId;
-use nodenomad_model::shared_write::SHARED_WRITES_MAX;
-use nodenomad_model::wire::{Outcome, Refusal, Refused};
-use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, reply, request};
 
 const DIRECT: usize = 8;
 

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::{FailureCode, request};
 
 use super::fake::{FakeCluster, Fault, failure, key};
 use crate::{
     BranchOperation, BranchResult, Branches, Cause, Client, Draft, Error, Expected, FinalizedTxn, RangeQuery,
     TRIES_MAX, TransactionOutcome, Txn,
 };
-use nodenomad_model::key::KeyRange;
-use nodenomad_net::rng::Rng;
-use nodenomad_net::wire::{FailureCode, request};
 
 fn is_commit(body: &request::Body) -> bool {
     matches!(body, request::Body::Commit(_))

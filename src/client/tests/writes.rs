@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::reason::{NO_QUORUM, fill};
+use nodenomad_model::wire::Refusal;
+use nodenomad_net::wire::{Failure, FailureCode, Leader, MapReply, admin_request, reply, request};
 use tokio::time::Instant;
 
 use super::fake::{FakeCluster, Fault, failure, identities, nodes, refused};
 use super::network::MemberState;
 use crate::session::IN_FLIGHT_MAX;
 use crate::{Cas, Client, Error, ErrorOutcome, Expected, PutOptions};
-use nodenomad_model::id::NodeId;
-use nodenomad_model::reason::{NO_QUORUM, fill};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::Refusal;
-use nodenomad_net::wire::{Failure, FailureCode, Leader, MapReply, admin_request, reply, request};
 
 #[tokio::test(start_paused = true)]
 async fn lost_response_is_retried_and_applied_once() {

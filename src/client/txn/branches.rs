@@ -6,15 +6,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::{self, Operation, Transaction};
 
 use super::TxnAttempts;
 use super::commit::Committed;
 use crate::error::{Cause, Error};
 use crate::kv::{self, Client, Expected, ReadOptions, Value};
-use nodenomad_model::key::{Database, Key};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::operation::Change;
-use nodenomad_model::wire::{self, Operation, Transaction};
 
 /// A conditional transaction: conditions, and the operations to execute if they hold and if they do not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -19,6 +19,16 @@
 
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::shard::txn::{TransactionName, TxnId, span_of};
+use nodenomad_model::wire::{self, Identity, Outcome, Transaction, outcome};
+use nodenomad_net::compile_once;
+use nodenomad_net::wire::{
+    CommitRequest, FailureCode, OutcomeReply, OutcomeRequest, OutcomeState, ReadTimestampRequest, reply,
+    request,
+};
 use prost::Message;
 use tokio::time::sleep;
 
@@ -30,16 +40,6 @@ use crate::failover::Attempt;
 use crate::kv::{Client, unexpected_response};
 use crate::retry::{AttemptError, Retry, RetryAction, RetryKind};
 use crate::session::Ticket;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{TransactionName, TxnId, span_of};
-use nodenomad_model::wire::{self, Identity, Outcome, Transaction, outcome};
-use nodenomad_net::compile_once;
-use nodenomad_net::wire::{
-    CommitRequest, FailureCode, OutcomeReply, OutcomeRequest, OutcomeState, ReadTimestampRequest, reply,
-    request,
-};
 
 /// A transaction that is ready to be sent for commit, with the ID under which it is committed.
 pub struct FinalizedTxn {

@@ -6,17 +6,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use super::{TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES};
-use crate::error::Cause;
-use crate::range::{RangeQuery, Row};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::ABSENT_KEYS_MAX;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::txn::ABSENT_KEYS_MAX;
 use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{
     self, Increment, Operation, Put, ReadSetEntry, Span, Transaction, read_set_entry,
 };
+
+use super::{TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES};
+use crate::error::Cause;
+use crate::range::{RangeQuery, Row};
 
 /// The read set and buffered writes of a transaction. A draft can be saved, for example in a file, and
 /// resumed later with [`Client::resume`](crate::Client::resume).
@@ -28,7 +28,7 @@ pub struct Draft {
     /// The ranges in the read set, by start and end key, each with the earliest expiry time of its rows.
     spans: BTreeMap<(Key, Option<Key>), u64>,
     changes: BTreeMap<Key, Change>,
-    /// The writes that commit at lower timestamps than `changes`; see [`nodenomad_model::layers`].
+    /// The writes that commit at lower timestamps than `changes`; see [`nodenomad_model::shard::layers`].
     earlier_layers: Vec<Operation>,
     /// Size of the buffered keys and values, in bytes.
     bytes: usize,

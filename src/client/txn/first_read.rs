@@ -19,6 +19,11 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::{Either, select};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_net::compile_once;
+use nodenomad_net::planted_bug::{Bug, planted};
+use nodenomad_net::wire::{ReadTimestampRequest, reply, request};
 use tokio::time::{Instant, timeout};
 
 use super::Txn;
@@ -28,11 +33,6 @@ use crate::failover::Attempt;
 use crate::kv::{Client, ReadOptions};
 use crate::range::RangeQuery;
 use crate::retry::{Retry, RetryKind};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::compile_once;
-use nodenomad_net::planted_bug::{Bug, planted};
-use nodenomad_net::wire::{ReadTimestampRequest, reply, request};
 
 /// Maximum number of restarts of one transaction.
 pub(super) const RESTARTS_MAX: u32 = 8;

@@ -49,6 +49,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::shard::txn::{KEYS_MAX, TransactionName, WRITTEN_MAX_BYTES};
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::{Delete, Put};
+use nodenomad_net::compile_once;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
@@ -56,13 +63,6 @@ use super::error::{Cause, Error};
 use super::kv::{self, Client, FoundRow, Meter, ReadOptions, Value};
 use super::range::{RangeQuery, Row};
 use super::retry::{Retry, RetryKind};
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{KEYS_MAX, TransactionName, WRITTEN_MAX_BYTES};
-use nodenomad_model::wire::operation::Change;
-use nodenomad_model::wire::{Delete, Put};
-use nodenomad_net::compile_once;
 
 pub use branches::{BranchOperation, BranchOutcome, BranchResult, Branches};
 pub use commit::{Committed, FinalizedTxn, TransactionOutcome};
@@ -297,7 +297,7 @@ impl Txn {
         })
     }
 
-    /// Gives the writes so far a timestamp of their own ([`nodenomad_model::layers`]). The transaction must write one of
+    /// Gives the writes so far a timestamp of their own ([`nodenomad_model::shard::layers`]). The transaction must write one of
     /// their keys again, and must not read them.
     #[doc(hidden)]
     pub fn end_layer(&self) -> Result<(), Error> {

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 
 use crate::error::Error;
 use crate::kv::{Client, Consistency, FoundRow, ReadOptions, Value};
 use crate::range::{ListedKey, RangeQuery, RangeStream, StoredRow};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 
 /// A read-only view of the cluster at one timestamp. Cheap to clone.
 #[derive(Clone)]

@@ -5,16 +5,17 @@
 
 use std::collections::BTreeSet;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::{Check, Operation, Transaction, outcome};
+use nodenomad_net::wire::{CommitRequest, reply, request};
+
 use super::TxnAttempts;
 use super::draft::Draft;
 use crate::error::{Cause, Error};
 use crate::kv::{Client, unexpected_response};
 use crate::retry::{Retry, RetryKind};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::operation::Change;
-use nodenomad_model::wire::{Check, Operation, Transaction, outcome};
-use nodenomad_net::wire::{CommitRequest, reply, request};
 
 impl Client {
     /// Commits a transaction that only locks `keys` for reading, and returns its timestamp. The snapshot at that

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::{CollectionError, Kind, PageNumber, Pages};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_net::wire::FailureCode;
 
 use crate::error::{Cause, Error};
 use crate::kv::{Client, FoundRow, Meter, ReadOptions, Value};
 use crate::outbox::Overlay;
 use crate::range::StoredRow;
-use nodenomad_model::collection::{CollectionError, Kind, PageNumber, Pages};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::FailureCode;
 
 /// The state of a key that a read sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -34,8 +34,8 @@ use super::error::{Cause, Error};
 use super::kv::{Client, Value};
 #[doc(hidden)]
 pub use loaded_key::{LoadedKey, ReadSource};
-use nodenomad_model::collection::{self, Collection, Kind, dict};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::{self, Collection, Kind, dict};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{Elements, FieldIncrement};
 pub use target::Observed;

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::{CollectionError, Kind, Pages};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_net::wire::AvailableWrite;
+use nodenomad_net::wire::available_write::Change;
 
 use super::loaded_key::{LoadedKey, ReadSource};
 use crate::available::WriteState;
 use crate::error::Error;
 use crate::kv::{Client, Value, ttl_to_ms};
-use nodenomad_model::collection::{CollectionError, Kind, Pages};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::AvailableWrite;
-use nodenomad_net::wire::available_write::Change;
 
 /// The result of a read, and what the read observed.
 #[derive(Clone, Debug, PartialEq, Eq)]

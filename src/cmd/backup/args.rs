@@ -4,23 +4,24 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::backup::failures::{OrBackupFailure, no_backups};
-use crate::input::time_arg::TimeArg;
-use crate::input::unlock_keys::disable_core_dumps;
-use crate::output::exit::Exit;
-use crate::output::failure::{Failure, OrFail};
-use crate::output::format;
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::head::secret_forms;
 use nodenomad_backup::location::Location;
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::{BackupState, ManifestRef, Repository};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::now_ms;
+
+use crate::backup::failures::{OrBackupFailure, no_backups};
+use crate::input::time_arg::TimeArg;
+use crate::input::unlock_keys::disable_core_dumps;
+use crate::output::exit::Exit;
+use crate::output::failure::{Failure, OrFail};
+use crate::output::format;
 
 /// The environment variable that names the key file, for nodes and scripts.
 const KEY_VARIABLE: &str = "NODENOMAD_BACKUP_KEY_FILE";

@@ -11,15 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 
 use clap::Subcommand;
-use serde::Serialize;
-
-use crate::cluster::global::Global;
-use crate::cluster::session;
-use crate::input::key_args::KeyArgs;
-use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
-use crate::output::format;
-use crate::output::progress::{Progress, Unit};
 use nodenomad_admin::backups;
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::history_hold::send_backup_request;
@@ -30,13 +21,21 @@ use nodenomad_backup::repository::BackupState;
 use nodenomad_backup::retention::{self, Retention, RetentionRule};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::RangeQuery;
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::backup_request::Body;
+use serde::Serialize;
 
+use crate::cluster::global::Global;
+use crate::cluster::session;
+use crate::input::key_args::KeyArgs;
+use crate::output::exit::Exit;
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::format;
+use crate::output::progress::{Progress, Unit};
 use args::{BackupSelector, LocationArgs};
 use failures::{OrBackupFailure, no_backups};
 use report::{

@@ -95,7 +95,7 @@ impl Schedule {
 impl ScheduleStatus {
     fn new(status: BackupReply) -> ScheduleStatus {
         let last = status.last.map(|last| LastBackup {
-            time_ms: nodenomad_model::time::Timestamp(last.at).ms(),
+            time_ms: nodenomad_model::clock::time::Timestamp(last.at).ms(),
             id: last.id,
             place: last.place,
             bytes: last.bytes,

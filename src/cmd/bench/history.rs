@@ -1,7 +1,7 @@
 //! Linearizability checking for `--check`: records the requests and responses of all clients.
 //!
 //! During the run, each operation is recorded with its start time, end time and response. Afterwards the
-//! history of each key is checked ([`nodenomad_model::history`]). A scan counts as a read of each key in its
+//! history of each key is checked ([`nodenomad_model::reports::history_checker`]). A scan counts as a read of each key in its
 //! range, including absent keys. Failed operations are not recorded. They must have changed nothing, and if
 //! one did, the check sees a read of a value that was never written.
 //!
@@ -12,6 +12,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use nodenomad_model::reports::history_checker::{
+    Action, CasOutcome, Operation, Verdict, check_linearizability,
+};
+use nodenomad_model::wording::counted;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -21,8 +25,6 @@ use crate::bench::value::WriteId;
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use nodenomad_model::history::{Action, CasOutcome, Operation, Verdict, check_linearizability};
-use nodenomad_model::wording::counted;
 
 /// Maximum number of recorded operations. Each takes about 80 bytes of memory.
 pub const RECORDED_OPS_MAX: u64 = 10_000_000;

@@ -8,10 +8,10 @@
 use std::io::Write as _;
 
 use bytes::Bytes;
+use nodenomad_model::data::key::{Key, KeyRange};
 
 use crate::output::failure::Failure;
 use crate::output::format;
-use nodenomad_model::key::{Key, KeyRange};
 
 /// Number of digits in a key's number.
 const DIGITS: usize = 12;

@@ -12,10 +12,10 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use nodenomad_model::clock::time::Timestamp;
 use parking_lot::Mutex;
 
 use crate::bench::value::WriteId;
-use nodenomad_model::time::Timestamp;
 
 /// Maximum number of recorded keys and unknown writes. Each takes about 100 bytes of memory.
 pub const KEYS_MAX: u64 = 20_000_000;

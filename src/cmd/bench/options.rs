@@ -4,6 +4,10 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nodenomad_client::IN_FLIGHT_MAX;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
+use nodenomad_net::rng::Rng;
+
 use crate::bench::graph::GraphBench;
 use crate::bench::ledger::KEYS_MAX;
 use crate::bench::load::LoadMarker;
@@ -15,9 +19,6 @@ use crate::input::path_arg::path_parser;
 use crate::input::read_args::ConsistencyLevel;
 use crate::output::failure::Failure;
 use crate::output::format::parse_size;
-use nodenomad_client::IN_FLIGHT_MAX;
-use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_net::rng::Rng;
 
 /// Maximum number of clients: the number of concurrent writes that two connections support.
 const CLIENTS_MAX: u64 = 2 * IN_FLIGHT_MAX as u64;

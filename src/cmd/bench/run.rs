@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use nodenomad_client::{BatchOperation, Client, ReadOptions};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;

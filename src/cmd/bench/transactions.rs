@@ -6,13 +6,13 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use nodenomad_client::{BranchOperation, BranchResult, Branches, Cas, Client, Error, Expected, RangeQuery};
+use nodenomad_model::clock::time::Timestamp;
 
 use crate::bench::keys::{KeyFamily, KeySpace};
 use crate::bench::tally::OpOutcome;
 use crate::bench::worker::Worker;
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_client::{BranchOperation, BranchResult, Branches, Cas, Client, Error, Expected, RangeQuery};
-use nodenomad_model::time::Timestamp;
 
 impl Worker {
     /// Writes a key if it is unchanged since it was last seen or, if it was never seen, if it exists.

@@ -11,6 +11,9 @@
 //! prefix during the run.
 
 use futures_util::StreamExt;
+use nodenomad_client::{Client, RangeQuery, Row};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::wording::counted;
 use serde::Serialize;
 
 use crate::bench::keys::{KeyFamily, KeySpace};
@@ -20,9 +23,6 @@ use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use nodenomad_client::{Client, RangeQuery, Row};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wording::counted;
 
 /// The result of verification.
 #[derive(Clone, Debug, Default, Serialize)]

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryFutureExt};
+use nodenomad_client::{Cas, ChangeKind, Error, Watch};
+use nodenomad_model::data::key::{Key, KeyRange};
 use tokio::time::timeout;
 
 use crate::bench::tally::OpOutcome;
 use crate::bench::worker::Worker;
-use nodenomad_client::{Cas, ChangeKind, Error, Watch};
-use nodenomad_model::key::{Key, KeyRange};
 
 /// Maximum time for a write to complete and be delivered by the watch.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,6 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use nodenomad_client::{
+    Cas, Client, Consistency, Error, ErrorOutcome, Expected, RangeQuery, ReadOptions, Row, Value, Watch,
+};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::reports::history_checker::{Action, CasOutcome};
+use nodenomad_net::rng::Rng;
 use parking_lot::Mutex;
 
 use crate::bench::available::AvailableWrites;
@@ -24,12 +30,6 @@ use crate::bench::tally::{OpOutcome, Tally};
 use crate::bench::value::{self, ValueGenerator, WriteId};
 use crate::bench::workload::{OpKind, Workload};
 use crate::bench::zipfian::ExactZipfian;
-use nodenomad_client::{
-    Cas, Client, Consistency, Error, ErrorOutcome, Expected, RangeQuery, ReadOptions, Row, Value, Watch,
-};
-use nodenomad_model::history::{Action, CasOutcome};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::rng::Rng;
 
 /// Delay after a failed operation, to avoid flooding an unavailable cluster.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);

@@ -6,6 +6,11 @@ mod change;
 use std::ffi::OsString;
 
 use clap::Subcommand;
+use nodenomad_client::{Client, Error};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::class::{Class as Definition, OPTIONS, Preset};
+use nodenomad_view::classes::{self, ClassView};
+use nodenomad_view::cluster::Cluster;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
@@ -14,11 +19,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::table;
 use change::ChangeArgs;
-use nodenomad_client::{Client, Error};
-use nodenomad_model::class::{Class as Definition, OPTIONS, Preset};
-use nodenomad_model::key::Key;
-use nodenomad_view::classes::{self, ClassView};
-use nodenomad_view::cluster::Cluster;
 
 /// Set the TTL, storage, replicas and consistency of key prefixes
 ///

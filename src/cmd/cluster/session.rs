@@ -8,6 +8,16 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
+use nodenomad_client::{Client, ContextError, TraceParent};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::map::NodeState;
+use nodenomad_model::wire::NodeRecord;
+use nodenomad_net::happy_eyeballs::STAGGER_MS;
+use nodenomad_net::identity::Identity;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::transport::quic::BindError;
+use nodenomad_net::wire::{MapReply, StatusReply};
+use nodenomad_view::cluster::{Cluster, NodeView, ShardView};
 use tokio::time::Instant;
 
 use crate::cluster::context_file::{Context, refresh_endpoints, sdk_fields, write_with_sdk_fields};
@@ -16,16 +26,6 @@ use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::ui::{Ui, set_cluster};
-use nodenomad_client::{Client, ContextError, TraceParent};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::map::NodeState;
-use nodenomad_model::wire::NodeRecord;
-use nodenomad_net::happy_eyeballs::STAGGER_MS;
-use nodenomad_net::identity::Identity;
-use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::quic::BindError;
-use nodenomad_net::wire::{MapReply, StatusReply};
-use nodenomad_view::cluster::{Cluster, NodeView, ShardView};
 
 /// The client library enforces the timeout itself. This margin is a fallback for cases in which it does not.
 const GRACE: Duration = Duration::from_millis(250);

@@ -1,5 +1,12 @@
 //! `nomad debug slow`: shows the slow-request logs of all nodes, merged by time.
 
+use nodenomad_admin::slow_requests::{self, Selection};
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::requests::trace_parent::parse_trace_id;
+use nodenomad_net::wire::SlowRequest;
+use nodenomad_node::slow_log::RECORDS_MAX;
+use nodenomad_view::escape::{self, JsonKey};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -7,13 +14,6 @@ use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
 use crate::output::format;
-use nodenomad_admin::slow_requests::{self, Selection};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Database, Key};
-use nodenomad_model::trace_parent::parse_trace_id;
-use nodenomad_net::wire::SlowRequest;
-use nodenomad_node::slow_log::RECORDS_MAX;
-use nodenomad_view::escape::{self, JsonKey};
 
 /// The table omits stages that took less than this percentage of a request's time.
 const SHOWN_PERCENT_MIN: u64 = 5;

@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
-
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Collection, CollectionError, End, Kind, PageNumber, Pages, Sizes};
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::{Collection, CollectionError, End, Kind, PageNumber, Pages, Sizes};
 
 /// The number of entries in a sample, which is more than fit in the head.
 const ENTRIES: u64 = 40;

@@ -14,14 +14,14 @@ use bytes::{Bytes, BytesMut};
 use nodenomad_backup::fuzzing as backup;
 use nodenomad_graph::cypher::fuzzing as cypher;
 use nodenomad_machine::member::Member;
-use nodenomad_model::config;
-use nodenomad_model::evaluate::{Rows, ShardState, check};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::{RowKind, Version};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::system::{Listing, SystemKey};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::config;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::metadata::system::{Listing, SystemKey};
+use nodenomad_model::shard::evaluate::{Rows, ShardState, check};
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::{self as stored, entry, operation};
 use nodenomad_net::identity::password::PasswordHash;
@@ -130,8 +130,10 @@ fn reply(bytes: &[u8]) {
             page.rows.into_iter().for_each(|row| _ = Key::from_internal(row.key));
         }
         Some(wire::reply::Body::Map(map)) => {
-            map.shards.into_iter().for_each(|shard| _ = nodenomad_model::map::Shard::try_from(shard));
-            map.nodes.into_iter().for_each(|node| _ = nodenomad_model::map::Node::try_from(node));
+            map.shards
+                .into_iter()
+                .for_each(|shard| _ = nodenomad_model::metadata::map::Shard::try_from(shard));
+            map.nodes.into_iter().for_each(|node| _ = nodenomad_model::metadata::map::Node::try_from(node));
         }
         _ => {}
     }

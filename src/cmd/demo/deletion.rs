@@ -2,14 +2,15 @@
 //!
 //! The verification step later reads these keys back with all others.
 
+use nodenomad_admin::jobs::{self, Deletion, Reversal};
+use nodenomad_client::Client;
+use nodenomad_model::data::key::KeyRange;
+
 use crate::job::follow::{Follower, JobArgs};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use crate::output::format;
 use crate::output::ui::Ui;
-use nodenomad_admin::jobs::{self, Deletion, Reversal};
-use nodenomad_client::Client;
-use nodenomad_model::key::KeyRange;
 
 /// A tenth of the loaded keys, in two shards.
 pub const PREFIX: &str = "/demo/03";

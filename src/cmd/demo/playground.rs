@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
+use nodenomad_admin::shards::{self, SplitOptions};
+use nodenomad_client::Client;
+use nodenomad_model::data::key::Key;
+use nodenomad_tui::host::{LocalCluster, NodeControl};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::cluster::global::Global;
@@ -15,10 +19,6 @@ use crate::demo::cluster::{DemoCluster, set_config};
 use crate::demo::shop;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
-use nodenomad_admin::shards::{self, SplitOptions};
-use nodenomad_client::Client;
-use nodenomad_model::key::Key;
-use nodenomad_tui::host::{LocalCluster, NodeControl};
 
 /// The user moves the shards, and has time to watch and undo each migration. A drain can wait for the undo window.
 const SETTINGS: [(&str, &str); 3] =

@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use nodenomad_client::{Client, RangeQuery, ReadOptions};
+use nodenomad_model::data::key::KeyRange;
 use tokio::time::Instant;
 
 use crate::demo::ledger::{self, KEYS};
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_client::{Client, RangeQuery, ReadOptions};
-use nodenomad_model::key::KeyRange;
 
 /// Number of point reads.
 pub const READS: u64 = 5_000;

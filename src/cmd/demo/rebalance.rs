@@ -4,6 +4,10 @@
 
 use std::time::Duration;
 
+use nodenomad_admin::{migrations, nodes, plans};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::reports::state::MigrationState;
 use tokio::time::Instant;
 
 use crate::demo::cluster::{self, DemoCluster};
@@ -12,10 +16,6 @@ use crate::node::drain;
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
-use nodenomad_admin::{migrations, nodes, plans};
-use nodenomad_client::Client;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::state::MigrationState;
 
 /// The migration rate limit per node, low enough for the progress to be visible.
 pub const MIGRATION_RATE: &str = "5MiB";

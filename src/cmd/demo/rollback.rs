@@ -5,6 +5,11 @@
 
 use std::time::Duration;
 
+use nodenomad_admin::migrations::{self, Control, Move};
+use nodenomad_client::Client;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::jobs::job::migration::Stage;
+use nodenomad_model::reports::state::MigrationState;
 use tokio::time::Instant;
 
 use crate::demo::cluster::{self, shards};
@@ -13,11 +18,6 @@ use crate::migrate::{MigrationBars, MigrationView};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
-use nodenomad_admin::migrations::{self, Control, Move};
-use nodenomad_client::Client;
-use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_model::job::migration::Stage;
-use nodenomad_model::state::MigrationState;
 
 /// How long the migrations of these steps can be undone.
 const UNDO_WINDOW: &str = "1m";

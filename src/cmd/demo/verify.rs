@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use nodenomad_client::{Client, RangeQuery, ReadOptions};
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::KeyRange;
 use nodenomad_view::cluster::ShardView;
 use tokio::time::Instant;
 

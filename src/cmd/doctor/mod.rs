@@ -11,9 +11,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nodenomad_client::Client;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::txn::{TransactionName, TxnId};
+use nodenomad_model::shard::txn::{TransactionName, TxnId};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_net::wire::TransactionContention;

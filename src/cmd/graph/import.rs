@@ -11,6 +11,15 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::join;
+use nodenomad_client::RangeQuery;
+use nodenomad_graph::{
+    CHUNK_ELEMENTS, CHUNKS_IN_FLIGHT, Edge, Element, Filter, Graph, GraphError, RecordDefaults, Vertex,
+};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::wording::counted;
+use nodenomad_net::rng::Rng;
+use nodenomad_query::{BinaryOp, Expr, Value};
+use nodenomad_view::escape;
 use serde::Serialize;
 use tokio::io::AsyncBufRead;
 
@@ -31,15 +40,6 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use nodenomad_client::RangeQuery;
-use nodenomad_graph::{
-    CHUNK_ELEMENTS, CHUNKS_IN_FLIGHT, Edge, Element, Filter, Graph, GraphError, RecordDefaults, Vertex,
-};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::wording::counted;
-use nodenomad_net::rng::Rng;
-use nodenomad_query::{BinaryOp, Expr, Value};
-use nodenomad_view::escape;
 
 /// The maximum number of records in a batch, and their approximate memory.
 pub const BATCH_RECORDS: usize = 2 * CHUNKS_IN_FLIGHT * CHUNK_ELEMENTS;

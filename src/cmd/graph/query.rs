@@ -2,7 +2,7 @@
 
 use nodenomad_graph::Properties;
 use nodenomad_graph::cypher::{Query, StepReport, Value};
-use nodenomad_model::text;
+use nodenomad_model::requests::text;
 use nodenomad_query::TEXT_MAX_BYTES;
 use nodenomad_view::escape;
 use serde_json::{Value as Json, json};

@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 
 use csv_core::{ReadFieldResult, Reader, ReaderBuilder, Terminator};
+use nodenomad_model::requests::text;
 
 use super::numbers::resembles_number;
 use crate::output::spreadsheet::{is_total_caption, unguard};
-use nodenomad_model::text;
 
 /// The most cells in a row, which is also the limit of spreadsheets.
 pub const CELLS_MAX: usize = 16_384;

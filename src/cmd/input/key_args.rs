@@ -8,7 +8,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_view::escape;
 
 use crate::output::failure::Failure;

@@ -4,10 +4,10 @@
 //! or else `--encoding`, or else UTF-8. The reader never holds more than [`LINE_MAX_BYTES`] of one line.
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
+use nodenomad_model::requests::text::TextFault;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_model::text::TextFault;
 
 /// The maximum line length in bytes. It fits the largest value in base64 plus its key, with a margin.
 pub const LINE_MAX_BYTES: usize = 32 << 20;

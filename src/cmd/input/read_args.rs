@@ -2,10 +2,11 @@
 //!
 //! Reads are linearizable unless the user or a data class asks for less. This module only builds the options; it does not read.
 
+use nodenomad_client::{Client, Consistency, ReadOptions};
+use nodenomad_model::data::key::KeyRange;
+
 use crate::input::time_arg::TimeArg;
 use crate::output::failure::Failure;
-use nodenomad_client::{Client, Consistency, ReadOptions};
-use nodenomad_model::key::KeyRange;
 
 /// The consistency level and timestamp of a read.
 #[derive(Clone, Debug, clap::Args)]

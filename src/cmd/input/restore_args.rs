@@ -2,10 +2,11 @@
 
 use std::ffi::OsString;
 
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::jobs::data_job::{OnConflict, RestoreChoice};
+
 use super::key_args::KeyArgs;
 use crate::output::failure::Failure;
-use nodenomad_model::data_job::{OnConflict, RestoreChoice};
-use nodenomad_model::key::{Database, Key, KeyRange};
 
 pub const PER_KEY_HINT: &str = "the same command with --on-conflict overwrite, which restores all other keys";
 

@@ -1,11 +1,11 @@
 //! A streaming reader of the rows of a CSV or TSV table. A row has at most [`LINE_MAX_BYTES`].
 
+use nodenomad_model::requests::text;
 use tokio::io::AsyncBufRead;
 
 use super::cells::{Cell, Dialect, Splitter};
 use super::lines::{LINE_MAX_BYTES, Lines};
 use crate::output::failure::Failure;
-use nodenomad_model::text;
 
 /// The hint for a row that cannot be split, or that does not fit the header.
 pub const ROW_HINT: &str =

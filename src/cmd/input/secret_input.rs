@@ -7,14 +7,14 @@
 use std::io::IsTerminal;
 
 use encoding_rs::{Encoding, UTF_8};
+use nodenomad_model::requests::text::{self, BOM};
+use nodenomad_net::identity::password;
 use rustix::termios::{LocalModes, Termios};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Stdin};
 
 use crate::input::terminal_mode;
 use crate::output::embedded;
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_model::text::{self, BOM};
-use nodenomad_net::identity::password;
 
 /// The maximum length of a line that holds a secret, in bytes.
 pub const LINE_MAX_BYTES: u64 = 1024;

@@ -10,12 +10,12 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Local, Offset, TimeZone};
+use nodenomad_client::Client;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_sql::time::{from_number, parse_date};
 
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
-use nodenomad_client::Client;
-use nodenomad_model::time::Timestamp;
-use nodenomad_sql::time::{from_number, parse_date};
 
 /// A point in time given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

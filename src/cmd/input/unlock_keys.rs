@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nodenomad_machine::disk::encrypted::WrappingKey;
-use nodenomad_model::text;
+use nodenomad_model::requests::text;
 use zeroize::Zeroizing;
 
 use crate::input::path_arg::path_parser;

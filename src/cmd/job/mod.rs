@@ -5,6 +5,15 @@ pub mod follow;
 use std::ffi::OsString;
 
 use clap::Subcommand;
+use nodenomad_admin::Outcome;
+use nodenomad_admin::jobs::{self, JobOptions, Reversal};
+use nodenomad_client::Client;
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::jobs::data_job::RestoreChoice;
+use nodenomad_model::jobs::data_job::wire::Range;
+use nodenomad_view::escape::JsonKey;
+use nodenomad_view::humanize::{count, datetime};
+use nodenomad_view::jobs::{JobView, key_name};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -15,15 +24,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use follow::{Follower, JobArgs};
-use nodenomad_admin::Outcome;
-use nodenomad_admin::jobs::{self, JobOptions, Reversal};
-use nodenomad_client::Client;
-use nodenomad_model::data_job::RestoreChoice;
-use nodenomad_model::data_job::wire::Range;
-use nodenomad_model::key::{Database, Key};
-use nodenomad_view::escape::JsonKey;
-use nodenomad_view::humanize::{count, datetime};
-use nodenomad_view::jobs::{JobView, key_name};
 
 /// Follow, pause and undo bulk changes
 ///

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use nodenomad_client::{self as client, Expected};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::escape::{self, AsText, JsonKey, JsonRow};
 use serde::Serialize;
 

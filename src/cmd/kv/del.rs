@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use nodenomad_admin::jobs::{self, Deletion};
-use nodenomad_model::data_job::JobKind;
-use nodenomad_model::data_job::wire::Range;
+use nodenomad_model::jobs::data_job::JobKind;
+use nodenomad_model::jobs::data_job::wire::Range;
 use nodenomad_view::escape::{self, JsonKey};
 use nodenomad_view::humanize::{count, counted};
 use serde::Serialize;

@@ -1,18 +1,18 @@
 //! Prints a collection of any type for `nomad kv get`, in pages that all read the same snapshot.
 
+use nodenomad_client::Client;
+use nodenomad_client::types::ReadSource;
+use nodenomad_model::data::collection::elements::Element;
+use nodenomad_model::data::key::{Key, VALUE_MAX_BYTES};
+use nodenomad_view::browse::content::{self, Found};
+use nodenomad_view::browse::text;
+use nodenomad_view::escape;
 use serde_json::{Map, Value};
 
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
 use crate::output::ui::Ui;
 use crate::range::RowPrinter;
-use nodenomad_client::Client;
-use nodenomad_client::types::ReadSource;
-use nodenomad_model::collection::elements::Element;
-use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
-use nodenomad_view::browse::content::{self, Found};
-use nodenomad_view::browse::text;
-use nodenomad_view::escape;
 
 /// Prints the elements of `page`, and of the pages that follow it.
 pub(super) async fn print(ui: &Ui, client: &Client, key: &Key, mut page: Found) -> CommandResult {

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 
 use nodenomad_client::types::ReadSource;
 use nodenomad_client::{Client, Error, Value};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_view::browse::content;
 use nodenomad_view::escape::{self, JsonRow};
 

@@ -3,6 +3,10 @@
 use std::ffi::OsString;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_view::browse::folder::{self, Entry, EntryKind, FolderQuery};
+use nodenomad_view::escape::{self, AsText, JsonKey};
+use nodenomad_view::humanize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
@@ -11,10 +15,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
 use crate::output::ui::Format;
 use crate::range::RowPrinter;
-use nodenomad_model::time::Timestamp;
-use nodenomad_view::browse::folder::{self, Entry, EntryKind, FolderQuery};
-use nodenomad_view::escape::{self, AsText, JsonKey};
-use nodenomad_view::humanize;
 
 /// The entries of each page after the first, which is shorter so that it appears sooner.
 const PAGE_ENTRIES: u64 = 1000;

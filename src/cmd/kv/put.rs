@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use nodenomad_client::types::Register;
 use nodenomad_client::{Cas, PutOptions};
-use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 

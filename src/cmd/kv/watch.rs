@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use nodenomad_client::{Change, ChangeKind, ChangeSet};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_view::escape::{self, AsText, JsonKey, JsonRow};
 use nodenomad_view::watch::missing_history;

@@ -4,7 +4,7 @@
 //! prints `accepted` in its place.
 
 use nodenomad_client::{Client, WriteState};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 

@@ -6,21 +6,21 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nodenomad_admin::plans::{self, SavedPlan};
+use nodenomad_client::Client;
+use nodenomad_model::id::PlanId;
+use nodenomad_model::jobs::job::plan::MOVES_MAX;
+use nodenomad_model::wire::PlanRecord;
+use nodenomad_model::wording::counted;
+use nodenomad_view::plan::{PlanProgress, unsettled};
+
+use super::bars::MigrationBars;
 use crate::input::path_arg::path_parser;
 use crate::input::signals::Signals;
 use crate::input::source;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{self, Format, Ui};
-use nodenomad_admin::plans::{self, SavedPlan};
-use nodenomad_client::Client;
-use nodenomad_model::id::PlanId;
-use nodenomad_model::job::plan::MOVES_MAX;
-use nodenomad_model::wire::PlanRecord;
-use nodenomad_model::wording::counted;
-use nodenomad_view::plan::{PlanProgress, unsettled};
-
-use super::bars::MigrationBars;
 
 /// Maximum size of a plan file. It is far more than a plan with `MOVES_MAX` moves needs.
 const PLAN_MAX_BYTES: u64 = 8 << 20;

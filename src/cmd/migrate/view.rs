@@ -1,9 +1,10 @@
 //! Formats migrations as table rows and detail pages.
 
-use crate::output::{format, table};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_model::job::migration::Stage;
-use nodenomad_model::state::MigrationState;
+use nodenomad_model::jobs::job::migration::Stage;
+use nodenomad_model::reports::state::MigrationState;
+
+use crate::output::{format, table};
 
 pub use nodenomad_view::migration::{MigrationView, stages};
 

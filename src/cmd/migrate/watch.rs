@@ -7,21 +7,20 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
+use nodenomad_admin::migrations::{self, Control};
+use nodenomad_client::Client;
+use nodenomad_model::id::MigrationId;
+use nodenomad_model::jobs::job::migration::Stage;
+use nodenomad_model::reports::state::MigrationState;
 use tokio::time::Instant;
 
+use super::view::{MigrationView, stages};
 use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{self, LabelPosition};
 use crate::output::ui::{self, Format, Ui};
-use nodenomad_admin::migrations::{self, Control};
-use nodenomad_client::Client;
-use nodenomad_model::id::MigrationId;
-use nodenomad_model::job::migration::Stage;
-use nodenomad_model::state::MigrationState;
-
-use super::view::{MigrationView, stages};
 
 /// Interval between status checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -5,19 +5,20 @@
 
 use std::time::Duration;
 
+use nodenomad_admin::{migrations, nodes};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::metadata::map::NodeState;
+use nodenomad_model::wire::NodeRecord;
+use nodenomad_model::wording::counted;
+use nodenomad_net::wire::MapReply;
+
 use crate::cluster::session;
 use crate::input::signals::Signals;
 use crate::migrate::{MigrationBars, MigrationView};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
-use nodenomad_admin::{migrations, nodes};
-use nodenomad_client::Client;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::map::NodeState;
-use nodenomad_model::wire::NodeRecord;
-use nodenomad_model::wording::counted;
-use nodenomad_net::wire::MapReply;
 
 /// How often progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);

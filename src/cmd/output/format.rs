@@ -7,8 +7,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
-use nodenomad_model::config;
-use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::data::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::metadata::config;
 use nodenomad_view::escape;
 
 use crate::output::exit::Exit;

@@ -4,7 +4,7 @@ use nodenomad_admin::cuts::{self, Cut};
 use nodenomad_machine::disk::real::is_in_use;
 use nodenomad_machine::member::Member;
 use nodenomad_machine::storage;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::wording::counted;
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_node::incarnation::{accept_rollback, is_log_outdated};

@@ -1,5 +1,12 @@
 //! A single copy: checks it, asks before it deletes anything, writes the keys, and then runs the job that deletes.
 
+use nodenomad_admin::Outcome;
+use nodenomad_admin::jobs::{self, JobOptions};
+use nodenomad_client::{Client, Effects};
+use nodenomad_model::jobs::data_job::DataJob;
+use nodenomad_model::wording::counted;
+use nodenomad_redis::import::{Import, Plan, Source};
+
 use super::failures::to_failure;
 use super::report;
 use crate::job::follow::{Follower, JobArgs, note_undo};
@@ -8,12 +15,6 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::interruption::InterruptionNotice;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use nodenomad_admin::Outcome;
-use nodenomad_admin::jobs::{self, JobOptions};
-use nodenomad_client::{Client, Effects};
-use nodenomad_model::data_job::DataJob;
-use nodenomad_model::wording::counted;
-use nodenomad_redis::import::{Import, Plan, Source};
 
 pub async fn run(ui: &Ui, client: &Client, import: &Import, source: &Source) -> CommandResult {
     let failed = |error| to_failure(&error, source, import);

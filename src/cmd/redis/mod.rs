@@ -10,6 +10,10 @@ mod export;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
+use nodenomad_model::data::key::Database;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
+use nodenomad_redis::import::{FollowOptions, Import, ImportOptions, Source};
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
@@ -18,10 +22,6 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use failures::to_failure;
-use nodenomad_model::key::Database;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::rng::Rng;
-use nodenomad_redis::import::{FollowOptions, Import, ImportOptions, Source};
 
 const FOLLOW_QUESTION: &str = "Delete any unfinished copy of another source, and with --all-databases the function \
                                libraries that this source does not have? This cannot be undone.";

@@ -5,6 +5,9 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nodenomad_model::data::key::Database;
+use nodenomad_model::requests::text::BOM;
+use nodenomad_redis::import::{Server, Source};
 use percent_encoding::percent_decode_str;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -12,9 +15,6 @@ use rustls::{ClientConfig, RootCertStore};
 
 use crate::input::secret_input::SecretReader;
 use crate::output::failure::Failure;
-use nodenomad_model::key::Database;
-use nodenomad_model::text::BOM;
-use nodenomad_redis::import::{Server, Source};
 
 const DEFAULT_PORT: u16 = 6379;
 /// Where Debian, Red Hat, and Alpine and macOS keep the system's CA certificates.

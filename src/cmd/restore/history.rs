@@ -7,11 +7,11 @@ use nodenomad_backup::history_restore::{DefinitionPolicy, HistoryRestore, Histor
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Effects;
 use nodenomad_client::schema::SchemaError;
-use nodenomad_model::data_job::wire::{Range, RestoreHistory};
-use nodenomad_model::data_job::{JobKind, RestoreChoice, RestoreReport};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::data_job::wire::{Range, RestoreHistory};
+use nodenomad_model::jobs::data_job::{JobKind, RestoreChoice, RestoreReport};
 use nodenomad_model::reason::Reason;
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_view::escape;

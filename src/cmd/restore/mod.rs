@@ -22,8 +22,8 @@ use nodenomad_backup::restore::{
 };
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::{Client, Error};
-use nodenomad_model::data_job::{self, OnConflict};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::data_job::{self, OnConflict};
 use nodenomad_model::reason::Reason;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;

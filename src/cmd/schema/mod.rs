@@ -6,6 +6,15 @@ mod rewrite;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use nodenomad_admin::jobs::JobOptions;
+use nodenomad_admin::schemas;
+use nodenomad_client::schema::{ApplyOptions, Change, Placement, SchemaError, StoredSchema, compare};
+use nodenomad_client::{Client, Effects};
+use nodenomad_model::jobs::data_job::JobStatus;
+use nodenomad_view::escape;
+use nodenomad_view::humanize::datetime;
+use nodenomad_view::jobs::JobView;
+use nodenomad_view::schema::{ChangeView, CheckView, SchemaView};
 use serde_json::json;
 
 use crate::cluster::global::Global;
@@ -15,16 +24,6 @@ use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
-use nodenomad_admin::jobs::JobOptions;
-use nodenomad_admin::schemas;
-use nodenomad_client::schema::{ApplyOptions, Change, Placement, SchemaError, StoredSchema, compare};
-use nodenomad_client::{Client, Effects};
-use nodenomad_model::data_job::JobStatus;
-use nodenomad_view::escape;
-use nodenomad_view::humanize::datetime;
-use nodenomad_view::jobs::JobView;
-use nodenomad_view::schema::{ChangeView, CheckView, SchemaView};
-
 use report::{Steps, counted, failure, read_schema};
 
 /// Validate, index and migrate the JSON values under a prefix

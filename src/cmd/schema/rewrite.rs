@@ -2,6 +2,16 @@
 
 use std::path::PathBuf;
 
+use nodenomad_admin::jobs::{JobOptions, acknowledge};
+use nodenomad_admin::schemas;
+use nodenomad_client::schema::{
+    MigrateOptions, Migration, MigrationPreview, Placement, SchemaError, SchemaPlan, SyntaxError,
+};
+use nodenomad_client::{Client, Effects};
+use nodenomad_model::jobs::data_job::wire::Migrate;
+use nodenomad_view::escape;
+use nodenomad_view::humanize::count;
+use nodenomad_view::schema::PreviewView;
 use serde_json::json;
 
 use super::report::{Steps, counted, failure, read_schema};
@@ -12,16 +22,6 @@ use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
-use nodenomad_admin::jobs::{JobOptions, acknowledge};
-use nodenomad_admin::schemas;
-use nodenomad_client::schema::{
-    MigrateOptions, Migration, MigrationPreview, Placement, SchemaError, SchemaPlan, SyntaxError,
-};
-use nodenomad_client::{Client, Effects};
-use nodenomad_model::data_job::wire::Migrate;
-use nodenomad_view::escape;
-use nodenomad_view::humanize::count;
-use nodenomad_view::schema::PreviewView;
 
 /// Number of columns of a value in a preview.
 const VALUE_COLUMNS: usize = 400;

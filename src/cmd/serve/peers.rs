@@ -4,15 +4,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
-use crate::input::secret_file;
-use crate::output::failure::Failure;
-use crate::serve::peer_command::PeerCommand;
-use nodenomad_model::formation::decision::FOUNDERS_MAX;
+use nodenomad_model::schedule::formation::decision::FOUNDERS_MAX;
 use nodenomad_node::formation::keyring::Keyring;
 use nodenomad_node::formation::options::FormationOptions;
 use nodenomad_node::formation::registry::Registry;
 use nodenomad_node::meta::join::NAME_MAX_BYTES;
+
+use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
+use crate::input::secret_file;
+use crate::output::failure::Failure;
+use crate::serve::peer_command::PeerCommand;
 
 /// The value of `--peers` that stands for the members on the local network.
 pub const LAN: &str = "lan";

@@ -18,7 +18,7 @@ use nodenomad_machine::disk::encrypted::WrappingKey;
 use nodenomad_machine::disk::{is_newer_format, is_out_of_descriptors, is_out_of_space};
 use nodenomad_machine::storage::{self, StorageOptions};
 use nodenomad_machine::{member, process};
-use nodenomad_model::locality::Locality;
+use nodenomad_model::metadata::locality::Locality;
 use nodenomad_net::error_chain;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;

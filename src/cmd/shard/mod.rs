@@ -4,6 +4,12 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Subcommand;
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_net::wire::Row as MetaRow;
+use nodenomad_view::cluster::{ReplicaView, ShardView};
+use nodenomad_view::metadata;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -14,12 +20,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
-use nodenomad_client::Client;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::system::SystemKey;
-use nodenomad_net::wire::Row as MetaRow;
-use nodenomad_view::cluster::{ReplicaView, ShardView};
-use nodenomad_view::metadata;
 
 mod waiting;
 mod merge;

@@ -2,22 +2,21 @@
 
 use std::ffi::OsString;
 
+use nodenomad_admin::shards::{self, SplitOptions};
+use nodenomad_client::{Client, ReadOptions};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::ShardId;
+use nodenomad_view::escape;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use super::job;
+use super::waiting::Waiting;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::ui::Ui;
-use nodenomad_admin::shards::{self, SplitOptions};
-use nodenomad_client::{Client, ReadOptions};
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_view::escape;
-
-use super::job;
-use super::waiting::Waiting;
 
 /// The result of a split.
 #[derive(Serialize)]

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::reports::state::ReplicaState;
 use tokio::time::Instant;
 
 use crate::cluster::session;
 use crate::output::ui::Ui;
-use nodenomad_client::Client;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::state::ReplicaState;
 
 /// Nodes report their state once per second.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

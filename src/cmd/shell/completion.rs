@@ -3,13 +3,14 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
+use nodenomad_client::Client;
+use nodenomad_model::requests::script::{self, COMMANDS};
+use nodenomad_tui::host::Completions;
+
 use super::SHELL_COMMANDS;
 use super::statement::{UNAVAILABLE, implied_words};
 use crate::tab_completion::words::{PartialLine, escaped};
 use crate::tab_completion::{self, names};
-use nodenomad_client::Client;
-use nodenomad_model::script::{self, COMMANDS};
-use nodenomad_tui::host::Completions;
 
 /// Completes the last word of `line`.
 pub async fn complete(tree: &clap::Command, client: &Client, line: &str) -> Completions {

@@ -2,7 +2,7 @@
 //!
 //! If the terminal marks a paste, the paste is one input and stops at its first error. Ctrl-C interrupts the running
 //! command and not the shell. Without a terminal, the shell exits at the first line that fails, with that line's exit
-//! code. Scripts are defined in [`nodenomad_model::script`].
+//! code. Scripts are defined in [`nodenomad_model::requests::script`].
 
 pub(crate) mod statement;
 pub(crate) mod paste;
@@ -14,6 +14,7 @@ mod line_editor;
 use std::io::IsTerminal;
 
 use futures_util::FutureExt;
+use nodenomad_model::requests::script::{self, COMMANDS, SCRIPT_MAX_BYTES};
 use tokio::io::BufReader;
 
 use crate::cluster::global::Global;
@@ -24,8 +25,6 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use crate::output::{log, table};
 use crate::txn::steps::Source;
-use nodenomad_model::script::{self, COMMANDS, SCRIPT_MAX_BYTES};
-
 use line_editor::{LineInput, LineReader};
 use session::{Next, Session};
 

@@ -3,11 +3,12 @@
 //! A command ends with its line, unless it is unfinished. A query could be complete after almost any line, so it
 //! continues until a semicolon or the next command.
 
-use super::statement::implied_words;
-use super::{SHELL_COMMANDS, is_query, is_unfinished, query_text, shell_command};
-use nodenomad_model::script::COMMANDS;
+use nodenomad_model::requests::script::COMMANDS;
 use nodenomad_query::{Dialect, Parser};
 use nodenomad_sql::{Parameters, Query};
+
+use super::statement::implied_words;
+use super::{SHELL_COMMANDS, is_query, is_unfinished, query_text, shell_command};
 
 /// Returns the commands, which together are the whole input.
 pub fn commands<'i>(tree: &clap::Command, input: &'i str) -> Vec<&'i str> {

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use clap::ArgMatches;
 use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
+use nodenomad_model::requests::script::{self, Argument, COMMANDS};
 
 use super::{is_query, query_text, shell_command};
 use crate::output::failure::Failure;
 use crate::txn::steps::{self, Source};
 use crate::usage;
-use nodenomad_model::script::{self, Argument, COMMANDS};
 
 /// The commands that take over the terminal, run servers or other programs, or select a cluster for later commands.
 pub const UNAVAILABLE: [&str; 10] =

@@ -20,15 +20,14 @@ use clap_complete::engine::{
 };
 use clap_complete::env::CompleteEnv;
 use futures_util::FutureExt;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::metadata::config;
 use parking_lot::Mutex;
 
 use crate::cluster::context_file::Contexts;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::completions::{LINE_VARIABLE, VARIABLE};
-use nodenomad_model::config;
-use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-
 use names::{Kind, Request, TIMEOUT};
 use words::PartialLine;
 

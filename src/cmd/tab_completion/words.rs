@@ -4,8 +4,8 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-use nodenomad_model::script::{self, Environment};
-use nodenomad_model::text;
+use nodenomad_model::requests::script::{self, Environment};
+use nodenomad_model::requests::text;
 
 /// The last command of a line that ends at the cursor.
 #[derive(Default)]

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 
 use nodenomad_client::private_file;
-use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 
 use crate::input::source;
 

@@ -1,7 +1,7 @@
 //! `nomad txn begin`: starts a transaction that spans several commands.
 
 use nodenomad_client::{Client, Draft};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::escape::AsText;
 use serde::Serialize;
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use nodenomad_client::{Client, Draft};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_view::humanize::counted;
 
 use crate::output::format;
 use crate::txn::steps::{StepOutcome, StepResult};
-use nodenomad_client::{Client, Draft};
-use nodenomad_model::time::Timestamp;
-use nodenomad_view::humanize::counted;
 
 const CONCURRENT_READS: usize = 64;
 /// The maximum time by which counting may delay the report of a commit.

@@ -1,7 +1,7 @@
 //! `nomad txn commit` and `nomad txn rollback`: end a transaction that spans several commands.
 
 use nodenomad_client::{Client, FinalizedTxn};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::escape::{self, AsText};
 
 use crate::cluster::global::{Global, TIMEOUT_DEFAULT};

@@ -4,7 +4,7 @@
 //! a stable interface.
 
 use nodenomad_client::{Client, Row};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::escape::{self, AsText, JsonKey, JsonRow};
 use serde::Serialize;
 
@@ -149,9 +149,10 @@ fn json(done: &StepResult, committed_at: Timestamp) -> JsonStepResult {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use nodenomad_client::Value;
-    use nodenomad_model::script::SourcePosition;
+    use nodenomad_model::requests::script::SourcePosition;
+
+    use super::*;
 
     #[test]
     fn json_format_is_stable() {

@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+use nodenomad_model::requests::script::SCRIPT_MAX_BYTES;
+use nodenomad_model::requests::text;
+
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::path_arg::path_parser;
@@ -11,8 +14,6 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::txn::begin::SnapshotOptions;
 use crate::txn::steps::Source;
 use crate::txn::{report, steps};
-use nodenomad_model::script::SCRIPT_MAX_BYTES;
-use nodenomad_model::text;
 
 /// Run a script as one transaction
 ///

@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use nodenomad_client::{Draft, PlannedWrite, TransactionName, TransactionOutcome};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::escape::{self, AsText, JsonKey};
 use serde::Serialize;
 

@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use nodenomad_client::{Client, Draft, FinalizedTxn, private_file};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::rng::Rng;
 use serde::{Deserialize, Serialize};
 

@@ -7,10 +7,10 @@ use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use nodenomad_client::{self as client, Cause, Client, Draft, RangeQuery, Row, Txn, Value};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::script::{self, Condition, Environment, ScriptCommand, SourcePosition, Step};
-use nodenomad_model::text;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::requests::script::{self, Condition, Environment, ScriptCommand, SourcePosition, Step};
+use nodenomad_model::requests::text;
 use nodenomad_view::escape;
 use parking_lot::Mutex;
 

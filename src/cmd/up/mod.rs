@@ -22,7 +22,7 @@ use std::time::Duration;
 use etcetera::BaseStrategy;
 use nodenomad_client::{Client, private_file};
 use nodenomad_machine::disk::real::is_in_use;
-use nodenomad_model::access::ADMIN;
+use nodenomad_model::metadata::access::ADMIN;
 use nodenomad_model::wording::counted;
 use nodenomad_view::cluster::problems::ProblemKind;
 

@@ -10,6 +10,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
+use nodenomad_model::metadata::access::ADMIN;
 use rustix::process::{Pid, Signal, getppid};
 use serde::Serialize;
 use tokio::process::{Child, Command};
@@ -24,7 +25,6 @@ use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{ColorChoice, Ui};
-use nodenomad_model::access::ADMIN;
 
 /// The parent is polled, because Linux's parent-death signal also fires when only the spawning thread exits.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(200);

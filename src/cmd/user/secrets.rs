@@ -2,6 +2,13 @@
 
 use std::time::Duration;
 
+use nodenomad_admin::{access, tokens, users};
+use nodenomad_client::Client;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::identity::password::PasswordHash;
+use nodenomad_net::transport::Peer;
+use nodenomad_view::access::{is_valid_password, password_rule};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -10,13 +17,6 @@ use crate::input::secret_input::SecretReader;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::{format, table};
-use nodenomad_admin::{access, tokens, users};
-use nodenomad_client::Client;
-use nodenomad_model::access::Verb;
-use nodenomad_net::identity::Secrets;
-use nodenomad_net::identity::password::PasswordHash;
-use nodenomad_net::transport::Peer;
-use nodenomad_view::access::{is_valid_password, password_rule};
 
 #[derive(Serialize)]
 struct TokenView {

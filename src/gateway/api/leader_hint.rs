@@ -11,11 +11,11 @@
 //!   `multiplex::hints_name_readable_ranges_and_a_stuck_shard_delays_only_its_keys`.
 
 use bytes::Bytes;
+use nodenomad_gateway::{Caller, Host, ReadPurpose};
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::metadata::access::Verb;
 
 use super::proto::LeaderHint;
-use nodenomad_gateway::{Caller, Host, ReadPurpose};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Database, Key, KeyRange};
 
 /// Returns the hint for a key, unless this node leads the key, knows no leader, or must not tell the caller.
 pub(super) fn find(host: &Host, caller: &Caller, name: &[u8]) -> Option<LeaderHint> {

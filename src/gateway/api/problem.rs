@@ -8,16 +8,16 @@ use std::ops::{Deref, DerefMut};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use serde::Serialize;
-
-use super::proto;
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::memory::Exhausted;
-use nodenomad_model::key::KeyError;
+use nodenomad_model::data::key::KeyError;
 use nodenomad_model::reason::{self, Reason};
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::wire::FailureCode;
 use nodenomad_sql::SyntaxError;
+use serde::Serialize;
+
+use super::proto;
 
 /// The maximum number of causes in an error.
 const CAUSES_MAX: usize = 4;

@@ -5,14 +5,14 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
+use nodenomad_client::{Change, ChangeSet, Client, ClusterMap, Error, Watch};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_net::exec::Exec;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::queue::{self, Queue, QueueBudget};
-use nodenomad_client::{Change, ChangeSet, Client, ClusterMap, Error, Watch};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
 
 /// How often a quiet feed publishes its position, and checks whether it still has streams.
 const IDLE_CHECK: Duration = Duration::from_secs(2);

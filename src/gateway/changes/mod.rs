@@ -22,21 +22,21 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use nodenomad_client::{Cause, ChangeSet, Client, ClusterMap, Error};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, KeyRange};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::KnownKeys;
+use nodenomad_net::wire::FailureCode;
+use nodenomad_node::serve::ReadPurpose;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::caller::Caller;
 use feed::{Feed, shard_count};
-use nodenomad_client::{Cause, ChangeSet, Client, ClusterMap, Error};
-use nodenomad_model::access::Verb;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::{Database, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::identity::KnownKeys;
-use nodenomad_net::wire::FailureCode;
-use nodenomad_node::serve::ReadPurpose;
 pub use queue::QUEUE_MAX_BYTES;
 use queue::{Popped, Queue, QueueBudget, QueuedSet};
 

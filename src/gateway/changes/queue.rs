@@ -4,12 +4,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_client::{Change, ChangeKind, ChangeSet};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-
-use nodenomad_client::{Change, ChangeKind, ChangeSet};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
 
 /// The capacity of one stream's queue, in bytes.
 pub const QUEUE_MAX_BYTES: usize = 4 << 20;
@@ -140,7 +139,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use nodenomad_model::key::Key;
+    use nodenomad_model::data::key::Key;
     use nodenomad_net::rng::Rng;
 
     use super::*;

@@ -3,16 +3,16 @@
 use std::sync::{Arc, PoisonError};
 
 use async_graphql::{ServerError, Value, Variables};
+use nodenomad_client::Client;
+use nodenomad_graph::{GraphError, parse_json};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_schema::{Schema, StoredSchema};
 
 use crate::document::{Document, NESTING_MAX, TEXT_MAX_BYTES};
 use crate::failure::{self, Failure};
 use crate::generate::{generate, memory_bytes};
 use crate::governor::{Governor, Hook, MEMORY_MAX_BYTES, remove_placeholder};
 use crate::source::Source;
-use nodenomad_client::Client;
-use nodenomad_graph::{GraphError, parse_json};
-use nodenomad_model::time::Timestamp;
-use nodenomad_schema::{Schema, StoredSchema};
 
 /// The approximate memory that one byte of a query or of its variables takes after parsing.
 const PARSED_BYTES: usize = 64;

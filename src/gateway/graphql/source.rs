@@ -5,20 +5,20 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use nodenomad_client::{Client, ReadOptions};
+use nodenomad_graph::{
+    Budget, Direction, Edge, EdgeSelection, Filter, Graph, GraphError, GraphSnapshot, Vertex,
+};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_query::{Dialect, Expr, Parameters, Parser, SyntaxError, Value, WARNINGS_MAX, Warning};
+use nodenomad_schema::StoredSchema;
+use nodenomad_sql::{Query, QueryOptions};
 use serde_json::Value as Json;
 use tokio::sync::OnceCell;
 
 use crate::failure::Failure;
 use crate::governor::{FUTURE_BYTES, Governor, Held};
-use nodenomad_client::{Client, ReadOptions};
-use nodenomad_graph::{
-    Budget, Direction, Edge, EdgeSelection, Filter, Graph, GraphError, GraphSnapshot, Vertex,
-};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_query::{Dialect, Expr, Parameters, Parser, SyntaxError, Value, WARNINGS_MAX, Warning};
-use nodenomad_schema::StoredSchema;
-use nodenomad_sql::{Query, QueryOptions};
 
 /// The name of the SQL parameter that holds the prefix of the rows.
 const PREFIX_PARAMETER: &str = "graphql_prefix";

@@ -17,29 +17,14 @@ use std::sync::Arc;
 
 use axum::Router;
 use futures_util::FutureExt;
-use tokio::net::TcpStream;
-use tokio::sync::{OnceCell, watch};
-use tokio::time::timeout;
-use tokio_rustls::server::TlsStream;
-
-use super::caller::Caller;
-use super::changes::{ChangeHub, ChangeStream};
-use super::function_store::FunctionStore;
-use super::key_watch::KeyWatch;
-use super::keyspace_events::subscribers::EventSubscribers;
-use super::local_client;
-use super::memory::Budget;
-use super::operator_certificate::OperatorCertificate;
-use super::schema_lookups::SchemaLookups;
-use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
-use nodenomad_model::access::directory::key_id;
-use nodenomad_model::class::Classes;
-use nodenomad_model::config::Settings;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::memory::Budgets;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::access::directory::key_id;
+use nodenomad_model::metadata::class::Classes;
+use nodenomad_model::metadata::config::Settings;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::Transaction;
 use nodenomad_net::compile_once;
@@ -56,6 +41,21 @@ use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::redis_metrics::RedisMetrics;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
 use nodenomad_node::server::NodeHandle;
+use tokio::net::TcpStream;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::timeout;
+use tokio_rustls::server::TlsStream;
+
+use super::caller::Caller;
+use super::changes::{ChangeHub, ChangeStream};
+use super::function_store::FunctionStore;
+use super::key_watch::KeyWatch;
+use super::keyspace_events::subscribers::EventSubscribers;
+use super::local_client;
+use super::memory::Budget;
+use super::operator_certificate::OperatorCertificate;
+use super::schema_lookups::SchemaLookups;
+use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 
 pub use native_pubsub::FRAME_TIMEOUT;
 

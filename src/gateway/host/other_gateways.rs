@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::wire::{GatewayCall, KeyNotice};
+use nodenomad_node::serve::GatewayCaller;
 use tokio::sync::broadcast;
 
 use super::Host;
 use crate::caller::Caller;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_net::wire::{GatewayCall, KeyNotice};
-use nodenomad_node::serve::GatewayCaller;
 
 impl Host {
     /// The members of the cluster in this node's copy of the metadata, in the order of their IDs.

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_node::pubsub::MESSAGE_MAX_BYTES;
 use tokio::time::Instant;
 
 use super::Host;
 use crate::caller::Caller;
 use crate::memory::WAIT_MAX;
 use crate::message_stream::{ChannelNames, MessageStream, PubSubError, check_name};
-use nodenomad_model::access::Verb;
-use nodenomad_node::pubsub::MESSAGE_MAX_BYTES;
 
 /// A message is copied for this node's subscribers, and into a request for each of two other nodes.
 const MESSAGE_COPIES: usize = 3;

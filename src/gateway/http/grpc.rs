@@ -8,13 +8,6 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use tonic::codec::CompressionEncoding::Gzip;
-use tonic::server::NamedService;
-use tonic_health::pb::health_check_response::ServingStatus;
-use tonic_health::pb::health_server::{Health, HealthServer};
-use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
-use tower_service::Service;
-
 use nodenomad_api::data::query::{QueryRun, parameters, warning_message};
 use nodenomad_api::data::read::{self, Scan};
 use nodenomad_api::data::write::{self, Written};
@@ -23,7 +16,13 @@ use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, OrProblem, Problem};
 use nodenomad_gateway::Host;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use tonic::codec::CompressionEncoding::Gzip;
+use tonic::server::NamedService;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use tower_service::Service;
 
 use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES, query_graph, write_graph};
 

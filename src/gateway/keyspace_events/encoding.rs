@@ -8,9 +8,9 @@
 //! | 2 + n | the length of the key, and the key |
 
 use bytes::{Buf, BufMut};
+use nodenomad_model::data::key::Database;
 
 use super::flags::EventFlags;
-use nodenomad_model::key::Database;
 
 /// The record that reports lost events.
 pub const GAP: [u8; 2] = [0; 2];

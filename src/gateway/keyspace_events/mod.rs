@@ -12,11 +12,12 @@ pub mod encoding;
 pub mod publisher;
 pub mod subscribers;
 
+use nodenomad_model::data::key::Key;
+use nodenomad_node::serve::NodeRequestHandler;
+
 use crate::channels::RELAY_CHANNEL;
 use encoding::{Event, encode};
 use flags::EventFlags;
-use nodenomad_model::key::Key;
-use nodenomad_node::serve::NodeRequestHandler;
 
 /// The event that reports the removal of expired fields from a hash.
 pub const FIELDS_EXPIRED: &str = "hexpired";

@@ -13,6 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use nodenomad_client::{Client, Error};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::requests::glob;
+use nodenomad_node::pubsub::Delivery;
+use nodenomad_node::serve::NodeRequestHandler;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
@@ -22,12 +28,6 @@ use super::flags::EventFlags;
 use super::publisher::EventPublisher;
 use crate::channels::RelayReceiver;
 use crate::key_watch::KeyWatch;
-use nodenomad_client::{Client, Error};
-use nodenomad_model::glob;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_node::pubsub::Delivery;
-use nodenomad_node::serve::NodeRequestHandler;
 
 const KEYSPACE_PREFIX: &str = "__keyspace@";
 const KEYEVENT_PREFIX: &str = "__keyevent@";

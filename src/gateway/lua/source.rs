@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use bytes::Bytes;
+use nodenomad_model::metadata::system::{SystemKey, script_digest};
 
 use super::globals::GlobalSet;
-use nodenomad_model::system::{SystemKey, script_digest};
 
 /// The flags that are valid in a shebang line, and for a function.
 pub const FLAGS: &[&str] = &["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];

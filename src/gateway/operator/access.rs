@@ -1,14 +1,13 @@
 //! `/v1/access`: explains authorization decisions, and turns permission enforcement on and off.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-
 use nodenomad_admin::access;
 use nodenomad_api::json::{Base64, Text, either};
 use nodenomad_api::{Call, Json, Problem, Query};
-use nodenomad_model::access::Verb;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_view::access::permitted_users;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::action::ActionOptions;
 use super::admin::{ForCaller, Warned, refused};

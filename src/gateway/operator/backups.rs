@@ -3,13 +3,12 @@
 //! These endpoints only read. Starting or scheduling a backup would let a caller write to any location with the
 //! node's privileges, so only the CLI does that.
 
-use serde::Serialize;
-use utoipa::ToSchema;
-
 use nodenomad_admin::backups;
 use nodenomad_api::{Call, Json, Problem};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::wire::{self, BackupRunKind, BackupRunState};
+use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::admin::ForCaller;
 use super::values::{NoQuery, non_empty, non_zero};

@@ -6,14 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
 use nodenomad_api::Call;
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_view::capacity::{self, Trends};
 use nodenomad_view::view_model::{HealthMessage, ViewModel};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// How long trends are reused.
 const TRENDS_TTL: Duration = Duration::from_secs(60);

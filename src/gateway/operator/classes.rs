@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-
 use nodenomad_admin::classes::{self, Change, IdleView, Options};
 use nodenomad_api::json::{Base64, Text, either};
 use nodenomad_api::{Call, Json, Problem, Query};
 use nodenomad_gateway::RequiredPermission;
-use nodenomad_model::access::Verb;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_view::classes::ClassView;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::admin::{ForCaller, Warned};
 use super::state::SharedState;

@@ -3,14 +3,13 @@
 use axum::http::HeaderMap;
 use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoResponses, ToSchema};
-
 use nodenomad_admin::config::Change;
 use nodenomad_api::etag::{self, EntityTag};
 use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem};
-use nodenomad_model::config;
+use nodenomad_model::metadata::config;
 use nodenomad_view::settings::SettingView;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoResponses, ToSchema};
 
 use super::admin::{ForCaller, Warned};
 use super::values::{Name, NoBody, NoQuery, Quantity};

@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
-use utoipa::ToSchema;
-
 use nodenomad_api::{Call, Json, Problem};
-use nodenomad_model::latency::FINE;
+use nodenomad_model::reports::latency::FINE;
 use nodenomad_net::compile_once;
 use nodenomad_view::history::{CURRENT_WINDOW_MS, TimeSlot};
 use nodenomad_view::settings;
 use nodenomad_view::view_model::{HealthMessage, Topic};
 use nodenomad_view::workers::WorkerView;
+use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::classes::DataClass;
 use super::observer::Observation;

@@ -5,19 +5,18 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
+use nodenomad_admin::jobs::{self, JobOptions, Reversal};
+use nodenomad_admin::{Error, Outcome};
+use nodenomad_api::{Call, Json, Path, Problem, Query};
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::jobs::data_job::{OnConflict, RestoreChoice};
+use nodenomad_view::escape::text_or_b64;
+use nodenomad_view::jobs::JobView;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
-
-use nodenomad_admin::jobs::{self, JobOptions, Reversal};
-use nodenomad_admin::{Error, Outcome};
-use nodenomad_api::{Call, Json, Path, Problem, Query};
-use nodenomad_model::data_job::{OnConflict, RestoreChoice};
-use nodenomad_model::key::{Database, Key};
-use nodenomad_view::escape::text_or_b64;
-use nodenomad_view::jobs::JobView;
 
 use super::admin::{ForCaller, Warned};
 use super::values::{NoBody, NoOptions, NoQuery, Quantity, WaitMs};

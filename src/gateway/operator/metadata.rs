@@ -1,14 +1,13 @@
 //! `/v1/ring` and `/v1/meta`: the placement ring and the raw cluster metadata.
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use utoipa::{IntoParams, ToSchema};
-
 use nodenomad_api::{Call, Json, OrProblem, Problem, Query, Ts};
-use nodenomad_model::key::SYSTEM_PREFIX;
+use nodenomad_model::data::key::SYSTEM_PREFIX;
 use nodenomad_net::wire::Row;
 use nodenomad_view::ring::RingView;
 use nodenomad_view::{escape, metadata};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::{IntoParams, ToSchema};
 
 use super::values::{NoQuery, NodeName, ShardName};
 

@@ -5,14 +5,13 @@
 
 use std::collections::HashMap;
 
-use serde::Serialize;
-use utoipa::ToSchema;
-
 use nodenomad_model::id::NodeId;
-use nodenomad_model::state::NodeCondition;
+use nodenomad_model::reports::state::NodeCondition;
 use nodenomad_view::cluster::ShardView;
 use nodenomad_view::humanize::{short_duration, size};
 use nodenomad_view::view_model::{HealthMessage, NodeRow, ShardRow, Topic, ViewModel};
+use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::observer::Observation;
 use super::values::{NodeName, Severity, ShardName, non_empty};

@@ -5,15 +5,14 @@ use std::str::FromStr;
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::IntoResponse;
+use nodenomad_admin::{ErrorKind, access::directory, roles};
+use nodenomad_api::{Call, Json, Path, Problem, Query};
+use nodenomad_model::metadata::access::{AccessError, RULES_MAX, Rule};
+use nodenomad_net::wire::Handover;
+use nodenomad_view::access::{self, RoleView};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
-
-use nodenomad_admin::{ErrorKind, access::directory, roles};
-use nodenomad_api::{Call, Json, Path, Problem, Query};
-use nodenomad_model::access::{AccessError, RULES_MAX, Rule};
-use nodenomad_net::wire::Handover;
-use nodenomad_view::access::{self, RoleView};
 
 use super::admin::{ForCaller, Warned, missing, no_content};
 use super::users::HandoverQuery;

@@ -8,14 +8,6 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::extract::Request;
 use axum::http::StatusCode;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{sleep, timeout};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
-
 use nodenomad_admin::jobs::{JobOptions, acknowledge, are_schema_jobs};
 use nodenomad_admin::schemas::{self, current};
 use nodenomad_api::extract::read_body;
@@ -25,9 +17,16 @@ use nodenomad_client::schema::{
     TEXT_MAX_BYTES,
 };
 use nodenomad_client::{Client, Effects, Error};
-use nodenomad_model::data_job::wire::Migrate;
+use nodenomad_model::jobs::data_job::wire::Migrate;
 use nodenomad_view::jobs::JobView;
 use nodenomad_view::schema::{ChangeView, CheckView, PreviewView, SchemaView};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{sleep, timeout};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
 use super::admin::{Warned, missing, no_content, refused};
 use super::values::{Name, NoBody, NoQuery};

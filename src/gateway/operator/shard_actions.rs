@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Deserialize;
-use utoipa::ToSchema;
-
 use nodenomad_admin::shards::{self, SplitOptions};
 use nodenomad_api::json::Base64;
 use nodenomad_api::{Call, Json, Path, Problem};
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
+use serde::Deserialize;
+use utoipa::ToSchema;
 
 use super::action::{Action, ActionOptions, Started, shell_word};
 use super::admin::{ForCaller, refused};

@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-
 use nodenomad_admin::slow_requests::{self, Selection};
 use nodenomad_api::{Call, Json, Problem, Query};
+use nodenomad_model::data::key::{Database, Key};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::{Database, Key};
-use nodenomad_model::trace_parent::parse_trace_id;
+use nodenomad_model::requests::trace_parent::parse_trace_id;
 use nodenomad_net::wire;
 use nodenomad_view::escape::text_or_b64;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::admin::{ForCaller, Warned};
 use super::values::{NodeName, ShardName, SlowRequestLimit, non_zero};

@@ -3,17 +3,16 @@
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::IntoResponse;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-
 use nodenomad_admin::{access::directory, users};
 use nodenomad_api::{Call, Json, Path, Problem, Query};
-use nodenomad_model::access::ROLES_OF_USER_MAX;
+use nodenomad_model::metadata::access::ROLES_OF_USER_MAX;
 use nodenomad_model::wire::{CredentialRecord, UserRecord};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::identity::password::{PASSWORD_MAX_BYTES, PasswordHash, normalize};
 use nodenomad_net::wire::Handover;
 use nodenomad_view::access::{self, PASSWORD_MIN_CHARS, UserView};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::admin::{ForCaller, Warned, missing, no_content, refused};
 use super::state::SharedState;

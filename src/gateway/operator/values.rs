@@ -5,16 +5,15 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
+use nodenomad_api::{Json, Query};
+use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
+use nodenomad_model::metadata::access::NAME_MAX_BYTES;
+use nodenomad_model::metadata::system::is_name;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
-
-use nodenomad_api::{Json, Query};
-use nodenomad_model::access::NAME_MAX_BYTES;
-use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
-use nodenomad_model::system::is_name;
 
 /// An ID with this many digits always fits in 64 bits.
 pub const ID_MAX_DIGITS: usize = 18;
@@ -163,7 +162,7 @@ bounded!(WaitMs, u64, 0..=WAIT_MAX_MS, "How long to wait, in milliseconds.");
 bounded!(LatencyMs, u64, 1..=DAY_MS, "A latency, in milliseconds.");
 bounded!(CredentialTtlMs, u64, 1..=3652 * DAY_MS, "A lifetime in milliseconds, at most ten years.");
 bounded!(JoinTtlMs, u64, 1..=30 * DAY_MS, "A lifetime in milliseconds, at most 30 days.");
-bounded!(JoinUses, u32, 1..=nodenomad_model::token::USES_MAX, "How many nodes can join.");
+bounded!(JoinUses, u32, 1..=nodenomad_model::metadata::token::USES_MAX, "How many nodes can join.");
 bounded!(RequestRate, u32, 1..=u32::MAX, "Requests per second.");
 bounded!(AuditLimit, u32, 1..=AUDIT_LINES_MAX, "A number of audit log entries.");
 bounded!(SlowRequestLimit, u32, 1..=1000, "A number of slow requests.");

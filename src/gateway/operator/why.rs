@@ -1,15 +1,14 @@
 //! `/v1/why`: the cluster's explanation of the state of a shard, node, migration, key or transaction.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-
 use nodenomad_admin::why::{self, Subject as Object};
 use nodenomad_api::json::Base64;
 use nodenomad_api::{Call, Json, OrProblem, Problem, Query};
 use nodenomad_client::TransactionName;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_view::escape;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::admin::{ForCaller, missing};
 use super::state::SharedState;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nodenomad_client::{Cause, Error, FoundRow};
 use nodenomad_gateway::memory::Reservation;
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::row::RowKind;
 
 /// The maximum number of bytes that a command or a whole `MULTI` block can read. They stay in memory until
 /// the reply is complete.

@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
-use nodenomad_model::balance::split_points::hash_tag;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::schedule::balance::split_points::hash_tag;
 use nodenomad_resp::reply::Reply;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};

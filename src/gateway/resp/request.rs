@@ -5,8 +5,7 @@
 //! error messages are those of Redis.
 
 use bytes::{Buf, Bytes, BytesMut};
-
-use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 
 /// The maximum number of arguments in a command.
 pub const ARGS_MAX: usize = 1 << 18;

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use super::Peer;
-use nodenomad_model::access::Directory;
-use nodenomad_model::access::directory::{CredentialOwner, key_id};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::access::Directory;
+use nodenomad_model::metadata::access::directory::{CredentialOwner, key_id};
+
+use super::Peer;
 
 /// One node's view of the registered keys. The default value has no keys and accepts every certificate.
 #[derive(Clone, Debug, Default)]
@@ -54,11 +55,11 @@ impl KnownKeys {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::metadata::system::SystemKey;
+    use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord};
     use prost::Message;
 
     use super::*;
-    use nodenomad_model::system::SystemKey;
-    use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord};
 
     fn known(user: &str, node: u64, hash: [u8; 32]) -> KnownKeys {
         known_until(0, user, node, hash)

@@ -11,9 +11,9 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use icu_normalizer::ComposingNormalizerBorrowed;
+use nodenomad_model::requests::text;
 
 use super::secrets::Secrets;
-use nodenomad_model::text;
 
 /// Longest password, in bytes.
 pub const PASSWORD_MAX_BYTES: usize = 256;

@@ -58,9 +58,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use nodenomad_model::shard::txn;
 
 use crate::transport::{Class, Connection};
-use nodenomad_model::txn;
 
 pub use caller::Caller;
 pub use counts::ServeCounts;

@@ -30,8 +30,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use nodenomad_machine::clock::Clock;
 use nodenomad_machine::disk::Disk;
-use nodenomad_model::access::directory::key_id;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::access::directory::key_id;
 use nodenomad_net::exec::{Exec, Queue};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::OnBehalfOf;

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::access::directory::{password_id, redact};
+use nodenomad_model::metadata::access::directory::{password_id, redact};
 use nodenomad_model::wire::{CredentialKind, CredentialRecord};
 use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;

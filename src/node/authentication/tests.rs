@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_machine::wall_clock::SimWallClock;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::UserRecord;
 use nodenomad_net::identity::{Secrets, UserToken};
 use prost::Message;

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_machine::disk::Disk;
-use nodenomad_model::formation::decision::Probe;
-use nodenomad_model::formation::reason::Silence;
-use nodenomad_model::formation::secret::{accepted_keys, file_problem};
-use nodenomad_model::formation::standing::{self, Hold, Survey};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::schedule::formation::decision::Probe;
+use nodenomad_model::schedule::formation::reason::Silence;
+use nodenomad_model::schedule::formation::secret::{accepted_keys, file_problem};
+use nodenomad_model::schedule::formation::standing::{self, Hold, Survey};
 use nodenomad_model::wire::{MemberState, peer_state::Stage};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::cluster_secret::{self, Side};

@@ -10,11 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use prost::Message;
-use tokio::time::timeout;
-
-use nodenomad_model::formation::decision::{JoinTarget, Origin, Probe};
-use nodenomad_model::formation::reason::Silence;
+use nodenomad_model::schedule::formation::decision::{JoinTarget, Origin, Probe};
+use nodenomad_model::schedule::formation::reason::Silence;
 use nodenomad_model::wire::{PeerState, peer_state::Stage};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::cluster_secret::{self, ClusterSecret, Side};
@@ -22,6 +19,8 @@ use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, ConnectError, Connection, Transport};
 use nodenomad_net::wire::{FormationReply, FormationRequest, JoinReply, SecretJoin};
+use prost::Message;
+use tokio::time::timeout;
 
 /// The time limit for resolving a name, and for a poll of one address.
 const POLL_TIMEOUT: Duration = Duration::from_secs(4);

@@ -2,7 +2,7 @@
 //!
 //! Every node permanently runs with the same list and secret. A node without a cluster ([`candidate`]) polls the list
 //! until it can join or found one. A member ([`agent`]) answers those polls, admits nodes, and polls the list too,
-//! to find out whether its own directory is outdated. The rules are in [`nodenomad_model::formation`].
+//! to find out whether its own directory is outdated. The rules are in [`nodenomad_model::schedule::formation`].
 //!
 //! ```text
 //! first founder                          every founder, including the first

@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::schedule::formation::decision::Probe;
+use nodenomad_model::schedule::formation::reason::Silence;
 use tokio::time::Instant;
-
-use nodenomad_model::formation::decision::Probe;
-use nodenomad_model::formation::reason::Silence;
 
 use super::candidate::Discovery;
 use super::registry::Registry;

@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use nodenomad_model::schedule::formation::decision::{self, Decision, LISTEN_MS, Probe};
+use nodenomad_model::schedule::formation::reason::WaitReason;
+use nodenomad_model::wire::CandidateState;
+use nodenomad_net::transport::{Address, Transport};
 use tokio::time::sleep;
 
 use crate::meta::addresses::{self, AddressBook};
-use nodenomad_model::formation::decision::{self, Decision, LISTEN_MS, Probe};
-use nodenomad_model::formation::reason::WaitReason;
-use nodenomad_model::wire::CandidateState;
-use nodenomad_net::transport::{Address, Transport};
 
 /// The pause between two lookups of a member that has lost contact with its cluster.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,11 +102,12 @@ pub async fn search(registry: Arc<dyn Registry>, book: Arc<AddressBook>, dialer:
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use nodenomad_model::formation::decision::Origin;
-    use nodenomad_model::formation::reason::Silence;
+    use nodenomad_model::schedule::formation::decision::Origin;
+    use nodenomad_model::schedule::formation::reason::Silence;
     use nodenomad_model::version::SUPPORTED;
     use nodenomad_model::wire::{MemberState, peer_state::Stage};
+
+    use super::*;
 
     fn empty(directory: u64, confirmed: bool) -> CandidateState {
         CandidateState { directory, confirmed, versions: SUPPORTED.to_wire(), ..CandidateState::default() }

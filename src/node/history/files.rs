@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use nodenomad_machine::disk::{Disk, EntryMetadata};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::load_history::{NODE_RESOLUTIONS, Resolution, SHARD_RESOLUTIONS, Window};
-use nodenomad_model::timeline::{LEADER_KIND, NewestEvents, PAGE_EVENTS_MAX};
+use nodenomad_model::reports::load_history::{NODE_RESOLUTIONS, Resolution, SHARD_RESOLUTIONS, Window};
+use nodenomad_model::reports::timeline::{LEADER_KIND, NewestEvents, PAGE_EVENTS_MAX};
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
 use nodenomad_net::wire::EventQuery;
 

@@ -2,7 +2,7 @@
 //!
 //! The history is kept in fixed-size ring files in `history/`, outside the replicated data, so it can be read without
 //! a quorum. The [`recorder`] measures, [`files`] stores, and [`HistoryReader`] answers queries. A query for the whole
-//! cluster asks every node. The rules are in [`nodenomad_model::load_history`] and [`nodenomad_model::timeline`].
+//! cluster asks every node. The rules are in [`nodenomad_model::reports::load_history`] and [`nodenomad_model::reports::timeline`].
 //!
 //! The files are never synced, and nothing depends on them. They can be deleted while the node is stopped.
 //!
@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use nodenomad_machine::disk::Disk;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::load_history::{InvalidWindow, Window};
+use nodenomad_model::reports::load_history::{InvalidWindow, Window};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::wire::{HistoryReply, HistoryRequest, LoadQuery, history_request::Query};
 use tokio::sync::Semaphore;

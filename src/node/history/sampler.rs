@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::latency;
-use nodenomad_model::load_history::SHARD_RESOLUTIONS;
-use nodenomad_model::timeline::leader_event;
+use nodenomad_model::reports::latency;
+use nodenomad_model::reports::load_history::SHARD_RESOLUTIONS;
+use nodenomad_model::reports::timeline::leader_event;
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
 use nodenomad_net::wire::NodeStatus;
 use nodenomad_replication::replica::Replica;

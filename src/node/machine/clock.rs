@@ -1,6 +1,6 @@
 //! The node's hybrid logical clock (HLC), shared by all of its shards.
 //!
-//! The clock follows the cluster time ([`nodenomad_model::cluster_time`]). Twice a second the node requests
+//! The clock follows the cluster time ([`nodenomad_model::clock::cluster_time`]). Twice a second the node requests
 //! the time from the members of the meta shard (`node::node_heartbeat`), and from the node that it sends its
 //! heartbeats to. The local wall clock is only one input among theirs.
 //!
@@ -10,10 +10,10 @@
 //! ## Invariants and what guards each
 //!
 //! - No timestamp is issued twice, or at or below a merged timestamp, regardless of how the wall clock
-//!   behaves: guarded by `model::time::tests::allocated_timestamps_never_overlap`,
-//!   `model::time::tests::timestamps_are_not_reused_if_time_moves_backward`.
+//!   behaves: guarded by `model::clock::time::tests::allocated_timestamps_never_overlap`,
+//!   `model::clock::time::tests::timestamps_are_not_reused_if_time_moves_backward`.
 //! - A timestamp beyond the clock bound is not merged, so a wrong clock does not advance the clocks of other
-//!   nodes: guarded by `model::time::tests::far_future_timestamp_is_rejected`,
+//!   nodes: guarded by `model::clock::time::tests::far_future_timestamp_is_rejected`,
 //!   `cluster::clocks::one_clock_an_hour_ahead_has_no_effect`.
 //! - After a start, timestamps follow the wall clock only if a leader cannot obtain the cluster time: guarded by
 //!   `cluster::clocks::isolated_start_with_a_clock_that_is_ahead_has_no_effect`,
@@ -26,14 +26,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
-
-use nodenomad_model::cluster_time::{
+use nodenomad_model::clock::cluster_time::{
     ClockReading, ClusterTime, PendingStep, TimeSample, latest_plausible_time,
 };
+use nodenomad_model::clock::time::{CLOCK_BOUND_MS, ClockTooFarAhead, Hlc, Timestamp};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::time::{CLOCK_BOUND_MS, ClockTooFarAhead, Hlc, Timestamp};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 
 use super::wall_clock::WallClock;
 
@@ -283,9 +282,10 @@ impl Clock {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::clock::cluster_time::STEP_DELAY_MS;
+
     use super::*;
     use crate::wall_clock::SimWallClock;
-    use nodenomad_model::cluster_time::STEP_DELAY_MS;
 
     /// Regression test for a bug found by simulation: a snapshot taken just after a clock jump was unreadable
     /// for half an hour.

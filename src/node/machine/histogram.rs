@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn latency_scales_match_the_bucket_bounds() {
-        use nodenomad_model::latency::{COARSE, FINE};
+        use nodenomad_model::reports::latency::{COARSE, FINE};
         for (scale, histogram) in
             [(FINE, Histogram::for_seconds()), (COARSE, Histogram::for_seconds_coarse())]
         {

@@ -5,6 +5,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::class::Evict;
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
+use nodenomad_net::wire::{TableChunk, TableOffer, TableRow};
 
 use super::backlog::Backlog;
 use super::budget::TableBudget;
@@ -12,11 +17,6 @@ use super::retries::Retries;
 use super::rows::Row;
 use super::table::Table;
 use super::usage::Usage;
-use nodenomad_model::class::Evict;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Bug, Knob, knob, planted};
-use nodenomad_net::wire::{TableChunk, TableOffer, TableRow};
 
 /// A chunk ends after the row with which it reaches this many bytes. Requests wait while a chunk is built.
 const CHUNK_BYTES: usize = 256 << 10;

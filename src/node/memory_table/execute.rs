@@ -1,21 +1,21 @@
 //! Executes client requests on a table. Writes are evaluated by the same rules as in the log of a disk shard.
 
 use bytes::Bytes;
-
-use super::retries::Known;
-use super::rows::Row;
-use super::table::{Policy, Table, to_wire};
-use super::usage::Usage;
-use nodenomad_model::evaluate::{EvaluationFailure, evaluate_unlogged};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::shard::evaluate::{EvaluationFailure, evaluate_unlogged};
 use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{Operation, Refusal};
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::{
     MemoryReply, MemoryRequest, MemoryResult, MemoryStatus, MemoryVerdict, RangeReply,
 };
+
+use super::retries::Known;
+use super::rows::Row;
+use super::table::{Policy, Table, to_wire};
+use super::usage::Usage;
 
 /// A response ends after the operation or row with which its data reaches this many bytes.
 pub const REPLY_MAX_BYTES: usize = 1 << 20;

@@ -3,7 +3,7 @@
 //! The rows of a class with `storage=memory` are neither logged nor replicated. **A read returns the latest
 //! acknowledged write, a concurrent write, or nothing. It never returns an older value.** Formally, each key is
 //! linearizable if the loss of a row counts as a delete. The shard keeps its Raft group, for elections and for the
-//! replicated [`nodenomad_model::tier::TierState`].
+//! replicated [`nodenomad_model::shard::tier::TierState`].
 //!
 //! ## Serving a request
 //!

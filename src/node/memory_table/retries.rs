@@ -1,15 +1,14 @@
 //! A table's deduplication table, which gives a retried request its first results.
 //!
-//! The rules are those of [`nodenomad_model::dedup`]. That table stores one outcome per atomic write, whereas a request
+//! The rules are those of [`nodenomad_model::shard::dedup`]. That table stores one outcome per atomic write, whereas a request
 //! here has an independent result for each operation. Values are never stored, so the number of results bounds the
 //! memory.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use nodenomad_model::dedup::CLIENTS_MAX;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::shard::dedup::CLIENTS_MAX;
 use nodenomad_model::wire::Identity;
 use nodenomad_net::wire::{MemoryResult, TableClient, TableRelease, TableRequest};
 

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 
 use hashbrown::HashTable;
+use nodenomad_model::clock::time::Timestamp;
 
 use super::usage::Usage;
-use nodenomad_model::time::Timestamp;
 
 /// The memory of a row besides its allocation: its header, and its average cost in the hash table (24 bytes) and in
 /// the sorted blocks (8 bytes).

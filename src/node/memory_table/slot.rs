@@ -8,14 +8,15 @@
 
 use std::sync::Arc;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::shard::evaluate::ShardState;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::wire::TableOffer;
+
 use super::budget::TableBudget;
 use super::copy::{CopyFailed, NextChunk};
 use super::rows::RowSet;
 use super::table::Table;
-use nodenomad_model::evaluate::ShardState;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Bug, planted};
-use nodenomad_net::wire::TableOffer;
 
 /// Holds a replica's table, and the copy that it may adopt.
 pub struct Slot {

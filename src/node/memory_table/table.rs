@@ -6,20 +6,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_model::clock::cluster_time::PendingStep;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::is_fixed_expiry;
+use nodenomad_model::metadata::class::{Class, Evict};
+use nodenomad_model::shard::tier::TierState;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::wire::{self, MemoryStatus, MemoryTableStatus};
 
 use super::backlog::Backlog;
 use super::budget::{Share, TableBudget};
 use super::retries::Retries;
 use super::rows::{Position, Row, RowSet};
 use super::usage::UsageTime;
-use nodenomad_model::class::{Class, Evict};
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::is_fixed_expiry;
-use nodenomad_model::tier::TierState;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Bug, planted};
-use nodenomad_net::wire::{self, MemoryStatus, MemoryTableStatus};
 
 /// The number of rows from which one is chosen for eviction.
 const SAMPLES: usize = 10;

@@ -2,22 +2,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::*;
-use nodenomad_model::class::Class;
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::dedup::CLIENTS_MAX;
-use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::clock::cluster_time::PendingStep;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::tier::{ShardTier, TierState};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::class::Class;
+use nodenomad_model::shard::dedup::CLIENTS_MAX;
+use nodenomad_model::shard::evaluate::ShardState;
+use nodenomad_model::shard::tier::{ShardTier, TierState};
 use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{self, Identity, Operation};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{
     MemoryReply, MemoryRequest, MemoryResult, MemoryStatus, MemoryVerdict, TableOffer,
 };
+
+use super::*;
 
 /// The leader of a memory shard.
 struct Leader {

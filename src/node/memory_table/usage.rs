@@ -3,7 +3,7 @@
 //! Time is the table's count of key accesses, so the order is precise at any request rate and needs no clock. A row's
 //! count of uses is halved periodically, so that a key that was popular long ago can be evicted.
 
-use nodenomad_model::class::Evict;
+use nodenomad_model::metadata::class::Evict;
 
 /// The number of accesses in one tick. Ticks wrap after 2^32, which only makes a very old row look young for a while.
 const ACCESSES_PER_TICK: u64 = 4;

@@ -24,11 +24,11 @@ use std::time::Duration;
 
 use nodenomad_machine::disk::is_out_of_space;
 use nodenomad_machine::member::MembershipStore;
-use nodenomad_model::backup::Holds;
-use nodenomad_model::config::Settings;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::map::{Role, ShardMap};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::backup::Holds;
+use nodenomad_model::metadata::config::Settings;
+use nodenomad_model::metadata::map::{Role, ShardMap};
 use nodenomad_model::wire::JobPhase;
 use nodenomad_replication::replica::ReplicaError;
 use nodenomad_replication::shards::Shards;
@@ -269,12 +269,12 @@ fn log_failure(done: Result<(), ReplicaError>, shard: ShardId) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::data::key::Key;
+    use nodenomad_model::metadata::system::SystemKey;
+    use nodenomad_model::wire::{JobRecord, ReplicaRecord, ReplicaRole, ShardRecord};
     use prost::Message;
 
     use super::*;
-    use nodenomad_model::key::Key;
-    use nodenomad_model::system::SystemKey;
-    use nodenomad_model::wire::{JobRecord, ReplicaRecord, ReplicaRole, ShardRecord};
 
     const OWN: NodeId = NodeId(3);
 

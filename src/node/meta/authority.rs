@@ -7,9 +7,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::identity::gateway_ca::is_gateway_link;
 use nodenomad_net::identity::{Authority, CertificateLifetimes, Trust};

@@ -17,10 +17,10 @@
 //!   `cluster::node::interrupted_bootstrap_resumes`, and in `initial_ranges`.
 
 use nodenomad_machine::member::{Bootstrap, Member};
-use nodenomad_model::evaluate::OPERATIONS_MAX;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::system::{Counter, SystemKey};
+use nodenomad_model::metadata::system::{Counter, SystemKey};
+use nodenomad_model::shard::evaluate::OPERATIONS_MAX;
 use nodenomad_model::version::{ClusterVersion, VersionRange};
 use nodenomad_model::wire::{
     AuthorityRecord, FormationRecord, MemberName, NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord,
@@ -44,7 +44,7 @@ const SHARDS_PER_BATCH: usize = OPERATIONS_MAX - 24;
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     #[error("invalid split key: {0}")]
-    SplitKey(#[from] nodenomad_model::key::KeyError),
+    SplitKey(#[from] nodenomad_model::data::key::KeyError),
     #[error("the split keys must be user keys in strictly ascending order")]
     SplitOrder,
     #[error(transparent)]

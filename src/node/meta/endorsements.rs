@@ -175,13 +175,14 @@ impl Collector {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use nodenomad_model::access::Directory;
-    use nodenomad_model::access::directory::key_id;
-    use nodenomad_model::map::{NodeState, ShardMap};
-    use nodenomad_model::system::SystemKey;
-    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::clock::time::Timestamp;
+    use nodenomad_model::metadata::access::Directory;
+    use nodenomad_model::metadata::access::directory::key_id;
+    use nodenomad_model::metadata::map::{NodeState, ShardMap};
+    use nodenomad_model::metadata::system::SystemKey;
     use nodenomad_model::wire::{CredentialKind, CredentialRecord, NodeRecord};
+
+    use super::*;
 
     #[test]
     fn only_a_newer_statement_of_a_known_member_counts() {

@@ -20,11 +20,11 @@
 //! ## Invariants and what guards each
 //!
 //! - Each key consumes one use of a token and always gets the same IDs, which no other key gets: guarded by
-//!   `cluster::node::a_joiner_gets_its_ids_once`, `model::token::tests::each_key_consumes_one_use`.
+//!   `cluster::node::a_joiner_gets_its_ids_once`, `model::metadata::token::tests::each_key_consumes_one_use`.
 //! - Without the token's secret, or after the token has expired, a peer is not admitted and learns nothing:
-//!   guarded by `model::token::tests::wrong_secret_reveals_nothing`,
-//!   `model::token::tests::token_expires_with_a_grace_period_for_retries`,
-//!   `model::token::tests::damaged_record_is_rejected`.
+//!   guarded by `model::metadata::token::tests::wrong_secret_reveals_nothing`,
+//!   `model::metadata::token::tests::token_expires_with_a_grace_period_for_retries`,
+//!   `model::metadata::token::tests::damaged_record_is_rejected`.
 //! - The secret is sent only to a member of the cluster that the token identifies: guarded by
 //!   `net::transport::quic::tests::joining_node_trusts_only_the_pinned_ca`.
 //! - Only the public key of a signing request is copied into the certificate: guarded by
@@ -38,12 +38,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::access::directory::{CredentialOwner, key_record};
 use nodenomad_model::id::{NodeId, ReplicaId};
-use nodenomad_model::label;
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::system::{Counter, SystemKey, is_name};
-use nodenomad_model::token::{self, Accepted};
+use nodenomad_model::metadata::access::directory::{CredentialOwner, key_record};
+use nodenomad_model::metadata::label;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::metadata::system::{Counter, SystemKey, is_name};
+use nodenomad_model::metadata::token::{self, Accepted};
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_model::wire::{LabelsRecord, NodeRecord, TokenRecord};
 use nodenomad_net::backoff::Backoff;

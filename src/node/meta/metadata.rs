@@ -6,13 +6,13 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nodenomad_model::fence::Fences;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::job::shard_record;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::map::{NodeState, ShardMap};
-use nodenomad_model::system::{Counter, Listing, SystemKey, take_ids};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::job::shard_record;
+use nodenomad_model::metadata::map::{NodeState, ShardMap};
+use nodenomad_model::metadata::system::{Counter, Listing, SystemKey, take_ids};
+use nodenomad_model::shard::fence::Fences;
 use nodenomad_model::version::{ClusterVersion, UpgradeStage, VersionRange, upgrade_stage};
 use nodenomad_model::wire::{
     Check, Condition, Delete, FormationRecord, JobRecord, Membership, NodeRecord, Operation, Put,

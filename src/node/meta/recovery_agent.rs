@@ -1,4 +1,4 @@
-//! A node's part in the recovery of a shard ([`nodenomad_model::recovery`]): describes a replica, sets it aside, or
+//! A node's part in the recovery of a shard ([`nodenomad_model::jobs::recovery`]): describes a replica, sets it aside, or
 //! builds the new one.
 //!
 //! A replica is changed only if the meta leader asks for it and this node's own metadata has the same attempt. Neither
@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::Shard;
-use nodenomad_model::recovery::{self, RecoveryRefusal, Restart, log_position};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{TransactionName, range_of, span_of};
+use nodenomad_model::jobs::recovery::{self, RecoveryRefusal, Restart, log_position};
+use nodenomad_model::metadata::map::Shard;
+use nodenomad_model::shard::evaluate::ShardState;
+use nodenomad_model::shard::txn::{TransactionName, range_of, span_of};
 use nodenomad_model::wire::{LogId, Member, Membership, Span, VoterSet};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::wire::{

@@ -3,14 +3,13 @@
 //! One change records the node, its key and its name. The change is conditional on the formation record, so it fails
 //! if the secret is revoked concurrently. A repeated request is recognized by its registered key.
 
-use prost::Message;
-
-use nodenomad_model::access::directory::key_id;
-use nodenomad_model::formation::{lifecycle, secret};
 use nodenomad_model::id::{NodeId, ReplicaId};
-use nodenomad_model::system::{Counter, SystemKey};
+use nodenomad_model::metadata::access::directory::key_id;
+use nodenomad_model::metadata::system::{Counter, SystemKey};
+use nodenomad_model::schedule::formation::{lifecycle, secret};
 use nodenomad_model::wire::{CredentialRecord, NodeRecord};
 use nodenomad_net::wire::{JoinReply, SecretJoin};
+use prost::Message;
 
 use super::join::{self, JoinHandler, JoinRefusal, NAME_MAX_BYTES};
 use super::metadata::{MetaError, MetadataBatch};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_replication::replica::{Replica, ReplicaError};
 use nodenomad_replication::shards::Shards;
 

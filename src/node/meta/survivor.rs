@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::recovery::missing_ranges;
-use nodenomad_model::row::Version;
+use nodenomad_model::jobs::recovery::missing_ranges;
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_model::wire::LogId;
 use nodenomad_replication::replica::{ReplicaParts, directory};
 use nodenomad_store::StoreError;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::access::directory::key_id;
+use nodenomad_model::metadata::access::directory::key_id;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord};
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::ExpiringToken;

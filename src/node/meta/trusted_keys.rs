@@ -19,10 +19,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::access::Directory;
-use nodenomad_model::access::directory::CredentialOwner;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::map::{NodeState, ShardMap};
+use nodenomad_model::metadata::access::Directory;
+use nodenomad_model::metadata::access::directory::CredentialOwner;
+use nodenomad_model::metadata::map::{NodeState, ShardMap};
 use nodenomad_net::identity::KnownKeys;
 use nodenomad_net::wire::Endorsement;
 use parking_lot::Mutex;

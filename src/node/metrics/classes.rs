@@ -1,4 +1,4 @@
-//! Metrics of data classes on disk. The number of prefixes is bounded ([`nodenomad_model::class::CLASSES_MAX`]).
+//! Metrics of data classes on disk. The number of prefixes is bounded ([`nodenomad_model::metadata::class::CLASSES_MAX`]).
 
 use std::fmt::{self, Write as _};
 

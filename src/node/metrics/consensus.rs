@@ -1,8 +1,8 @@
 //! Raft metrics, summed over the node's groups: entries, appends, elections, read rounds and snapshot
 //! transfers.
 
-use nodenomad_model::fitness::Defect;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::schedule::fitness::Defect;
 
 use super::metric::MetricKind::{Counter, Gauge, Histogram};
 use super::metric::{Metric, labeled, unlabeled};

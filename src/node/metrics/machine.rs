@@ -1,8 +1,9 @@
 //! Metrics of the disk, the clock, the certificate and the process.
 
+use nodenomad_model::clock::time::Timestamp;
+
 use super::metric::MetricKind::{Counter, Gauge};
 use super::metric::{Metric, labeled, unlabeled};
-use nodenomad_model::time::Timestamp;
 
 pub(super) const METRICS: &[Metric] = &[
     unlabeled(

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::map::{Replica, Shard};
+
 use super::metric::MetricKind::Gauge;
 use super::metric::{Metric, Scrape, unlabeled};
 use crate::catch_up::wanted_voters;
 use crate::meta::reports::SILENT_AFTER;
 use crate::meta::reports::leaders::leaders;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::map::{Replica, Shard};
 
 pub(super) const METRICS: &[Metric] = &[unlabeled(
     Gauge,

@@ -5,19 +5,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use prost::Message;
-use tokio::time::{Instant, timeout};
-
-use crate::isolation::Isolation;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::progress::Verdict;
+use nodenomad_model::requests::commit_progress::Verdict;
 use nodenomad_net::transport::{Address, IDLE_TIMEOUT_MS};
 use nodenomad_net::wire::{LinkEvidence, NodeHeartbeatReply};
+use prost::Message;
+use tokio::time::{Instant, timeout};
 
 use super::address::OwnAddress;
 use super::lag::obstacles;
 use super::links::PeerLinks;
 use super::{NodeHeartbeats, RESPONSE_TIMEOUT};
+use crate::isolation::Isolation;
 
 /// Maximum length of an address that is tested, in bytes.
 const ADDRESS_MAX_BYTES: usize = 256;

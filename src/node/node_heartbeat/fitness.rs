@@ -1,4 +1,4 @@
-//! The inputs of the leadership rule ([`nodenomad_model::fitness`]), which travel in the responses to node heartbeats.
+//! The inputs of the leadership rule ([`nodenomad_model::schedule::fitness`]), which travel in the responses to node heartbeats.
 //!
 //! A response also lists the shards that its sender has recently moved, so that their next leaders keep them for the
 //! rest of [`MOVE_INTERVAL`].
@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use nodenomad_machine::clock::AHEAD_MAX_MS;
-use nodenomad_model::fitness::{Defect, MOVE_INTERVAL, NodeHealth};
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::schedule::fitness::{Defect, MOVE_INTERVAL, NodeHealth};
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::{Fitness, RecentMove, SlowDisk};
 use tokio::time::Instant;

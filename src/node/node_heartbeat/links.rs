@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::progress::{self, PacketLoss, Verdict};
+use nodenomad_model::requests::commit_progress::{self, PacketLoss, Verdict};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::peers::LastFailure;
 use nodenomad_net::transport::ConnectError;
@@ -63,7 +63,7 @@ pub(super) struct Links {
     links: BTreeMap<NodeId, Link>,
     /// The links that were down at the start of the last round, so that no response scans all links.
     down: Vec<u64>,
-    /// The latest result of [`progress::majority_loss`].
+    /// The latest result of [`commit_progress::majority_loss`].
     pub majority_loss: u32,
 }
 
@@ -200,7 +200,7 @@ impl Links {
     /// The peers that do not even respond late.
     pub fn silent(&self) -> BTreeSet<NodeId> {
         let now = self.now();
-        let is_silent = |link: &Link| now >= link.contact_at + progress::silence_limit(link.delay);
+        let is_silent = |link: &Link| now >= link.contact_at + commit_progress::silence_limit(link.delay);
         self.links.iter().filter(|(_, link)| is_silent(link)).map(|(node, _)| *node).collect()
     }
 
@@ -212,10 +212,10 @@ impl Links {
             None => (link.packets.percent(), None),
         });
         let (own, others): (Vec<u32>, Vec<Option<u32>>) = losses.unzip();
-        self.majority_loss = progress::majority_loss(own);
+        self.majority_loss = commit_progress::majority_loss(own);
         Verdict {
             is_minority: 2 * unreachable.len() > self.links.len() + 1,
-            is_lossy: progress::is_lossy(self.majority_loss, &others, was_lossy),
+            is_lossy: commit_progress::is_lossy(self.majority_loss, &others, was_lossy),
             unreachable,
             blocked: BTreeSet::new(),
         }

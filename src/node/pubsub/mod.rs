@@ -46,17 +46,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use parking_lot::Mutex;
-use prost::Message as _;
-use tokio::sync::{Notify, broadcast, oneshot};
-use tokio::time::Instant;
-
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_net::wire::{
     GatewayCall, KeyNotice, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
     message_request::Body,
 };
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::{Notify, broadcast, oneshot};
+use tokio::time::Instant;
 
 use dedup::{SeenMessages, SequenceAllocator};
 use outgoing::{BATCH_MAX, OutgoingQueues};

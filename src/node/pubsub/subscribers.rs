@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use nodenomad_model::requests::glob;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
-
-use nodenomad_model::glob;
 
 /// Maximum total size of a subscriber's unread messages, in bytes. A subscriber that exceeds it is evicted.
 pub const BACKLOG_MAX_BYTES: usize = 32 << 20;

@@ -1,5 +1,5 @@
 //! A concurrency limit with a fair queue for one kind of request. It applies the rules of
-//! [`nodenomad_model::admission`].
+//! [`nodenomad_model::requests::admission`].
 //!
 //! Each replica has one gate for reads and one for writes, so a shard that is overloaded or has lost its quorum keeps
 //! no request of another shard waiting. A request that a gate refuses has changed nothing.
@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use nodenomad_model::requests::admission::{
+    CONCURRENCY_MIN, CallerId, LIGHT_RESERVE, Overload, ServiceEstimate,
+};
+use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
-
-use nodenomad_model::admission::{CONCURRENCY_MIN, CallerId, LIGHT_RESERVE, Overload, ServiceEstimate};
-use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 
 /// Clones are cheap and share state.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::link_merge::STEP_MAX_MS;
+use nodenomad_model::jobs::link_merge::STEP_MAX_MS;
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{LinkReply, LinkRequest};
 

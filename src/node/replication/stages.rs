@@ -11,12 +11,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::requests::stages::{Milestone, Milestones};
 use parking_lot::Mutex;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
-
-use nodenomad_model::id::ShardId;
-use nodenomad_model::stages::{Milestone, Milestones};
 
 tokio::task_local! {
     static TIMELINE: Cell<Timeline>;

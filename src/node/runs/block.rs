@@ -138,7 +138,7 @@ impl BlockBuilder {
 
 #[cfg(test)]
 mod tests {
-    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::clock::time::Timestamp;
 
     use super::*;
 

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 
 use super::cursor::{Cursor, Direction};
 use super::error::RunError;

@@ -10,8 +10,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 
 use super::block::Block;
 use super::error::RunError;

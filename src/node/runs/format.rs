@@ -37,8 +37,7 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-
-use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 
 use super::block::Block;
 use super::error::Malformed;

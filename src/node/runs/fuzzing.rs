@@ -6,10 +6,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
 use nodenomad_machine::disk::sim::SimDisk;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 
 use super::bounded::{BoundedRun, get};
 use super::cache::{CacheOptions, RunCache};

@@ -7,8 +7,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use nodenomad_model::row::Version;
+use nodenomad_model::data::row::Version;
 
 use super::block::Block;
 use super::error::RunError;

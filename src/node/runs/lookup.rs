@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 
 use super::error::RunError;
 use super::filter::KeyHash;

@@ -8,7 +8,7 @@
 
 use std::cmp::Ordering;
 
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 
 use super::bounded::{BoundedCursor, BoundedRun};
 use super::cursor::{Cursor, Direction};

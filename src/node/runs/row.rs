@@ -10,10 +10,9 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-
-use nodenomad_model::key::Key;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::{RowKind, Version};
 
 const HAS_VALUE: u8 = 1;
 const EXPIRES: u8 = 2;

@@ -14,10 +14,9 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 
 use super::block::Block;
 use super::description::RunDescription;

@@ -9,10 +9,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
 use nodenomad_machine::disk::{Disk, DiskFile};
-use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 
 use super::block::{Block, BlockBuilder};
 use super::description::RunDescription;

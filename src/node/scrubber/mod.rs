@@ -30,13 +30,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout_at};
-
 use nodenomad_model::id::ShardId;
-use nodenomad_model::map::Shard;
-use nodenomad_model::scrub::disjoint;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::jobs::scrub::disjoint;
+use nodenomad_model::metadata::map::Shard;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_net::wire::{Integrity, ScrubAge};
+use tokio::time::{Instant, timeout_at};
 
 use super::meta::metadata::{MetaError, MetadataBatch};
 use super::meta::view::ClusterMetadata;

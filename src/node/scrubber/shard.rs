@@ -1,26 +1,26 @@
 //! The scrub of one shard: all replicas verify their files in parallel, and then their digests are compared.
 //!
 //! A replica that finds corruption marks itself. Digests are then not compared, because computing one would read the
-//! corrupt block. The comparison uses the verification entry of migrations ([`nodenomad_model::job::verify`]), and is
+//! corrupt block. The comparison uses the verification entry of migrations ([`nodenomad_model::jobs::job::verify`]), and is
 //! repeated once unless all replicas agree. In the memory tier, only the replicated state has files and a digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::jobs::job::verify::{Digest, DigestReport, Verdict, compare_digests};
+use nodenomad_model::jobs::scrub::confirmed;
+use nodenomad_model::metadata::map::{Replica, Shard};
+use nodenomad_model::schedule::shard_size::scaled_timeout;
+use nodenomad_net::wire::scrub_step::Action;
+use nodenomad_net::wire::{Integrity, ReplicaScrub, ScrubPosition, ScrubStepReply};
+use nodenomad_replication::scrub::describe;
 use tokio::time::{Instant, sleep};
 
 use crate::meta::controller::damage::leader_among;
 use crate::meta::reports::leaders::leaders;
 use crate::serve::NodeRequestHandler;
-use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::job::verify::{Digest, DigestReport, Verdict, compare_digests};
-use nodenomad_model::map::{Replica, Shard};
-use nodenomad_model::scrub::confirmed;
-use nodenomad_model::shard_size::scaled_timeout;
-use nodenomad_net::wire::scrub_step::Action;
-use nodenomad_net::wire::{Integrity, ReplicaScrub, ScrubPosition, ScrubStepReply};
-use nodenomad_replication::scrub::describe;
 
 /// The maximum average rate at which a node verifies files.
 const BYTES_PER_S: f64 = (16 << 20) as f64;

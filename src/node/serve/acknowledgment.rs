@@ -17,18 +17,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use prost::Message;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-
-use crate::member_call::call_member;
-use crate::meta::reports::SILENT_AFTER;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::kind;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{AwaitMetadata, AwaitMetadataReply};
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::NodeRequestHandler;
+use crate::member_call::call_member;
+use crate::meta::reports::SILENT_AFTER;
 
 /// How long the meta leader waits for the members to confirm a change.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);

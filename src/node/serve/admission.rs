@@ -26,18 +26,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use prometheus_client::metrics::counter::Counter;
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
-
-use nodenomad_model::admission::{CONCURRENCY_MIN, CallerId, Overload, TrafficClass, address_id, user_id};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::stages::Milestone;
+use nodenomad_model::requests::admission::{
+    CONCURRENCY_MIN, CallerId, Overload, TrafficClass, address_id, user_id,
+};
+use nodenomad_model::requests::stages::Milestone;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, ReadOptions, RequestContext, request};
 use nodenomad_replication::gate::AdmissionGate;
 use nodenomad_replication::stages;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
 
 use super::NodeRequestHandler;
 use super::client_request::{ClientRequest, RequestKind};

@@ -4,14 +4,9 @@
 //! content of the request.
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::audit::{AuditCaller, AuditOutcome, AuditedRequest};
-use crate::meta::controller::admin::AdminCaller;
-use crate::request_metrics::code_name;
-use nodenomad_model::class::{Class, PREFIX_MAX_BYTES};
-use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
+use nodenomad_model::jobs::data_job::JobClaim;
+use nodenomad_model::metadata::class::{Class, PREFIX_MAX_BYTES};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::CredentialRecord;
 use nodenomad_net::transport::{Connection, Peer};
@@ -22,6 +17,7 @@ use nodenomad_net::wire::{
     backup_request, credential_revoke::Whose, reply, request, schema_request, view_request,
 };
 use nodenomad_schema::Schema;
+use prost::Message;
 
 use super::NodeRequestHandler;
 use super::acknowledgment::concerns_all_members;
@@ -30,6 +26,9 @@ use super::failures::{HandlerResult, invalid};
 use super::pending_reply::PendingReply;
 use super::permissions::password_change;
 use super::request_rules::AuditRule;
+use crate::audit::{AuditCaller, AuditOutcome, AuditedRequest};
+use crate::meta::controller::admin::AdminCaller;
+use crate::request_metrics::code_name;
 
 /// An [`AuditRule`] that waits for the result of its request.
 enum PendingAudit {

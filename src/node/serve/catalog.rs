@@ -17,16 +17,16 @@
 //! Such a user may not see the definition, but a bulk operation must know what its keys are.
 
 use bytes::Bytes;
-use nodenomad_model::access::{Directory, Rule, Verb};
-use nodenomad_model::bulk::needs;
-use nodenomad_model::data_job::{DataJob, grants};
-use nodenomad_model::feed::{VersionPage, VersionQuery};
-use nodenomad_model::fence::prefixes_overlap;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{VersionPage, VersionQuery};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::bulk::needs;
+use nodenomad_model::jobs::data_job::{DataJob, grants};
+use nodenomad_model::metadata::access::{Directory, Rule, Verb};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::shard::fence::prefixes_overlap;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord, FenceRecord, Owner, SchemaRecord};
 use nodenomad_net::wire::{CatalogReply, CatalogRequest, CatalogRow, Consistency, Failure, ViewRecord};
 use nodenomad_replication::replica::{PageRequest, ReadError, ReadRequest};

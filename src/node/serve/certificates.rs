@@ -1,7 +1,7 @@
 //! Certificate renewal for registered keys, whether or not the previous certificate has expired.
 //!
 //! Every member can renew certificates, because it has the CA's private key and the cluster metadata. Renewal
-//! writes nothing. [`nodenomad_model::access`] maps keys to their owners, and the controller registers new
+//! writes nothing. [`nodenomad_model::metadata::access`] maps keys to their owners, and the controller registers new
 //! keys.
 //!
 //! ## Invariants and what guards each
@@ -14,14 +14,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::meta::controller::admin::AdminError;
-use nodenomad_model::access::directory::{CredentialOwner, key_id};
+use nodenomad_model::metadata::access::directory::{CredentialOwner, key_id};
 use nodenomad_net::identity::request_key_hash;
 use nodenomad_net::wire::{CertificateReply, CertificateRequest};
+use prost::Message;
 
 use super::NodeRequestHandler;
+use crate::meta::controller::admin::AdminError;
 
 impl NodeRequestHandler {
     /// Serves a request to renew a certificate.

@@ -7,9 +7,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use prost::Message;
-
-use nodenomad_model::access::directory::key_id;
+use nodenomad_model::metadata::access::directory::key_id;
 use nodenomad_net::rpc::FrameStream;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::channel_publish_reply::Outcome;
@@ -17,6 +15,7 @@ use nodenomad_net::wire::{
     ChannelFrame, ChannelPublish, ChannelPublishReply, ChannelRefusal, ChannelSubscribe, Failure,
     FailureCode, MapRequest, channel_frame, request,
 };
+use prost::Message;
 
 use super::NodeRequestHandler;
 use super::failures::{failure, forbidden, invalid, replaying};

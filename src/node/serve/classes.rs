@@ -1,15 +1,15 @@
-//! Applies the data classes ([`nodenomad_model::class`]) to client requests: default TTLs, size limits, expiry and
+//! Applies the data classes ([`nodenomad_model::metadata::class`]) to client requests: default TTLs, size limits, expiry and
 //! renewal.
 //!
 //! The node uses its own copy of the cluster metadata, so a change of a class reaches the nodes at slightly different
 //! times. [`crate::class_activity`] has the sizes and the renewal queue.
 
 use futures_util::FutureExt;
-use nodenomad_model::class::{Evict, PrefixClass, Storage, unmeasured_allowance};
-use nodenomad_model::key::Key;
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::metadata::class::{Evict, PrefixClass, Storage, unmeasured_allowance};
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::reason;
-use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::wire::{Operation, Put, condition, operation};
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, GetReply, request};
 use nodenomad_replication::replica::{ReadRequest, Replica};

@@ -19,17 +19,16 @@
 
 #![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
-use tokio::time::Instant;
-
-use nodenomad_model::data_job::JobClaim;
-use nodenomad_model::data_job::wire::JobsRequest;
-use nodenomad_model::shared_write::SHARED_WRITES_MAX;
+use nodenomad_model::jobs::data_job::JobClaim;
+use nodenomad_model::jobs::data_job::wire::JobsRequest;
+use nodenomad_model::requests::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::wire::{CredentialRecord, Write};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::request::{Body, Extension};
 use nodenomad_net::wire::{
     AdminRequest, CatalogRequest, RecoverRequest, RequestContext, ScrubRequest, StatusRequest, WriteRequest,
 };
+use tokio::time::Instant;
 
 use super::reads::PARALLEL_READS_MAX;
 

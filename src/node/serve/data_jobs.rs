@@ -4,21 +4,23 @@
 
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::jobs::data_job::wire::jobs_request::Body;
+use nodenomad_model::jobs::data_job::wire::{
+    GetJob, JobsReply, JobsRequest, ListKeptKeys, Receipt, StartJob,
+};
+use nodenomad_model::jobs::data_job::{
+    CALLER_LEASE_MS, JobClaim, JobKind, JobOrder, JobRequest, grants, receipt_key,
+};
+use nodenomad_model::reason::UNKNOWN_REQUEST;
+use nodenomad_net::transport::Peer;
+use nodenomad_net::wire::{Failure, FailureCode};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
 use super::NodeRequestHandler;
 use super::failures::{failure, forbidden, invalid};
 use crate::meta::controller::data_jobs::may_read;
-use nodenomad_model::data_job::wire::jobs_request::Body;
-use nodenomad_model::data_job::wire::{GetJob, JobsReply, JobsRequest, ListKeptKeys, Receipt, StartJob};
-use nodenomad_model::data_job::{
-    CALLER_LEASE_MS, JobClaim, JobKind, JobOrder, JobRequest, grants, receipt_key,
-};
-use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::transport::Peer;
-use nodenomad_net::wire::{Failure, FailureCode};
 
 /// How long a request waits for the end of a job. The caller's next request arrives well within its lease.
 const POLL_TIMEOUT: Duration = Duration::from_millis(CALLER_LEASE_MS * 2 / 5);

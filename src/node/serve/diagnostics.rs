@@ -13,16 +13,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::request_metrics::code_name;
 use nodenomad_machine::profiler::{ProfileError, Profiler};
-use nodenomad_model::access::Verb;
-use nodenomad_model::admission::user_id;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::stages::Milestone;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::requests::admission::user_id;
+use nodenomad_model::requests::stages::Milestone;
 use nodenomad_model::wire::{Operation, Write};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
@@ -30,10 +26,13 @@ use nodenomad_net::wire::{
     StageTime, debug_request, reply, request,
 };
 use nodenomad_replication::stages::Timeline;
+use tokio::time::Instant;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid};
 use super::permissions::{RequiredPermission, is_permitted};
+use crate::audit::{AuditCaller, AuditOutcome};
+use crate::request_metrics::code_name;
 
 /// The longest profile. It leaves time to respond within the limit of a request.
 pub const PROFILE_MAX: Duration = Duration::from_secs(45);

@@ -1,9 +1,9 @@
 //! Maps internal errors to the failures that clients receive. A failure tells the client whether anything
 //! changed and where to retry.
 
+use nodenomad_model::clock::time::ClockTooFarAhead;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::reason;
-use nodenomad_model::time::ClockTooFarAhead;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::wire::{Failure, FailureCode, reply};

@@ -5,12 +5,11 @@
 
 use std::time::Duration;
 
-use crate::change_feed::{ChangeFeedServer, ChangeRequest};
-use nodenomad_model::evaluate::to_row;
-use nodenomad_model::feed::{Change, ChangeKind, ChangePage, VersionQuery};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::range_of;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{Change, ChangeKind, ChangePage, VersionQuery};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::shard::evaluate::to_row;
+use nodenomad_model::shard::txn::range_of;
 use nodenomad_model::wire::Span;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{
@@ -21,6 +20,7 @@ use nodenomad_schema::index::{PROGRESS_ID, parse_key};
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, forbidden, invalid};
 use super::function_rows::is_source_range;
+use crate::change_feed::{ChangeFeedServer, ChangeRequest};
 
 /// Maximum number of pending watch requests per node.
 pub const WATCHERS_MAX: usize = 8 * 1024;

@@ -1,17 +1,16 @@
 //! Serves the formation protocol, and refuses client requests while [`crate::formation`] withholds service.
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::request_metrics::code_name;
-use nodenomad_model::formation::standing::Hold;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::schedule::formation::standing::Hold;
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{Failure, FailureCode, FormationReply, FormationRequest, request::Body};
+use prost::Message;
 
 use super::NodeRequestHandler;
 use super::failures::failure;
+use crate::audit::{AuditCaller, AuditOutcome};
+use crate::request_metrics::code_name;
 
 impl NodeRequestHandler {
     pub(super) async fn serve_formation(&self, from: &dyn Connection, body: Bytes) -> FormationReply {

@@ -11,17 +11,16 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
-
-use crate::audit::{AuditCaller, AuditOutcome};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::wire::outcome;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{CommitRequest, FailureCode, reply};
+use tokio::time::Instant;
 
 use super::NodeRequestHandler;
 use super::failures::HandlerResult;
 use super::transactions::check_key_count;
+use crate::audit::{AuditCaller, AuditOutcome};
 
 const DIGEST_ROW: [u8; 2] = [0x48, 0x00];
 const CATALOG_ROW: [u8; 2] = [0x48, 0x01];

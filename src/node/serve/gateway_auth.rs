@@ -11,12 +11,9 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::access::{Directory, Verb};
-use nodenomad_model::key::Key;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::access::{Directory, Verb};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_net::wire::{
     AdminRequest, Failure, GatewayCall, OnBehalfOf, access_request, admin_request, request,
 };
@@ -27,6 +24,8 @@ use super::failures::forbidden;
 use super::permissions::{
     PermissionCheck, RequiredPermission, is_permitted, password_change, required_permissions,
 };
+use crate::audit::{AuditCaller, AuditOutcome};
+use crate::meta::view::ClusterMetadata;
 
 /// The client of a gateway connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -249,13 +248,14 @@ fn is_own_password_change(user: Option<&str>, body: &request::Body) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use nodenomad_model::key::KeyRange;
-    use nodenomad_model::txn::span_of;
+    use nodenomad_model::data::key::KeyRange;
+    use nodenomad_model::shard::txn::span_of;
     use nodenomad_model::wire::{
         Operation, Put, ReadSetEntry, Transaction, Write, operation, read_set_entry,
     };
     use nodenomad_net::wire;
+
+    use super::*;
 
     fn commit(transaction: Transaction) -> request::Body {
         request::Body::Commit(wire::CommitRequest { transaction: Some(transaction), ..Default::default() })

@@ -6,14 +6,7 @@
 //! credential, and then forwards the request.
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::authentication::{AuthError, PresentedSecret};
-use crate::meta::controller::admin::AdminError;
-use crate::meta::join::{NO_LEADER, NOT_LEADER};
-use crate::request_metrics::code_name;
-use nodenomad_model::access::Directory;
+use nodenomad_model::metadata::access::Directory;
 use nodenomad_model::wire::CredentialRecord;
 use nodenomad_net::compile_once;
 use nodenomad_net::kind;
@@ -21,9 +14,15 @@ use nodenomad_net::transport::{Address, Connection};
 use nodenomad_net::wire::{
     AdminReply, FailureCode, LoginReply, LoginRequest, PasswordSet, Secret, login_request, reply,
 };
+use prost::Message;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, forbidden};
+use crate::audit::{AuditCaller, AuditOutcome};
+use crate::authentication::{AuthError, PresentedSecret};
+use crate::meta::controller::admin::AdminError;
+use crate::meta::join::{NO_LEADER, NOT_LEADER};
+use crate::request_metrics::code_name;
 
 impl NodeRequestHandler {
     /// Sets a user's password after verifying the current one. The caller audits the request.

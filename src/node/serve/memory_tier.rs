@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nodenomad_memory_table::REPLY_MAX_BYTES;
-use nodenomad_model::class::Storage;
-use nodenomad_model::evaluate::{OPERATIONS_MAX, WriteError};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::tier::{LOGGED_WRITE_REFUSED, unsupported};
+use nodenomad_model::metadata::class::Storage;
+use nodenomad_model::shard::evaluate::{OPERATIONS_MAX, WriteError};
+use nodenomad_model::shard::tier::{LOGGED_WRITE_REFUSED, unsupported};
 use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{Operation, Transaction, Write, read_set_entry};
 use nodenomad_net::fault::{Knob, Point, fault, knob};

@@ -8,11 +8,9 @@
 //! Also serves requests for this node's own history and hot keys, which need no leader.
 
 use bytes::Bytes;
-
-use crate::history::HistoryError;
-use nodenomad_model::capacity;
-use nodenomad_model::job::migration::Stage;
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::jobs::job::migration::Stage;
+use nodenomad_model::reports::capacity;
 use nodenomad_model::wire::Span;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
@@ -22,6 +20,7 @@ use nodenomad_net::wire::{
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid};
+use crate::history::HistoryError;
 
 impl NodeRequestHandler {
     pub(super) async fn monitor(&self, request: &MonitorRequest, needs_quorum: bool) -> HandlerResult {

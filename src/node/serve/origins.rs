@@ -6,15 +6,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use prost::Message;
-
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::shared_write::SHARED_WRITES_MAX;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::requests::shared_write::SHARED_WRITES_MAX;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::request::{Body, Extension};
 use nodenomad_net::wire::{Request, RequestOrigin};
+use prost::Message;
 
 use super::NodeRequestHandler;
 use super::reads::PARALLEL_READS_MAX;

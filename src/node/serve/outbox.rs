@@ -1,21 +1,20 @@
 //! Passes authorized requests to the node's outbox ([`crate::outbox`]), and audits the changes that operators make.
 
-use tokio::time::{Instant, timeout};
-
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::request_metrics::code_name;
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::{Class, Conflict};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::{Class, Conflict};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{ClassChange, Failure, FailureCode, OutboxRequest, reply};
+use tokio::time::{Instant, timeout};
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, forbidden, invalid, replaying};
 use super::function_rows::merge_function_key;
 use super::permissions::{RequiredPermission, is_permitted};
+use crate::audit::{AuditCaller, AuditOutcome};
+use crate::request_metrics::code_name;
 
 impl NodeRequestHandler {
     pub(super) async fn serve_outbox(

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::rpc::FrameStream;

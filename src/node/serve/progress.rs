@@ -5,12 +5,11 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::progress::Verdict;
 use nodenomad_model::reason::{NO_QUORUM, fill};
-use nodenomad_model::txn::range_of;
+use nodenomad_model::requests::commit_progress::Verdict;
+use nodenomad_model::shard::txn::range_of;
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, ReadOptions, request::Body};
 
 use super::NodeRequestHandler;

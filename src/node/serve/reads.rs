@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::clock::time::{CLOCK_BOUND_MS, Timestamp};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::{RowKind, Version, is_fixed_expiry};
+use nodenomad_model::metadata::system::{SystemKey, is_sealed};
 use nodenomad_model::reason::HOLDS_COLLECTION;
-use nodenomad_model::row::{RowKind, Version, is_fixed_expiry};
-use nodenomad_model::system::{SystemKey, is_sealed};
-use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
-use nodenomad_model::txn::range_of;
+use nodenomad_model::shard::txn::range_of;
 use nodenomad_model::wire::Span;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_net::future::boxed;

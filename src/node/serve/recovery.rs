@@ -3,17 +3,17 @@
 //! A plan needs the permission `operate`. A start discards writes to any key, so it also needs `write` on all keys.
 
 use bytes::Bytes;
+use nodenomad_model::id::{NodeId, ShardId, format_nodes};
+use nodenomad_model::jobs::data_job::grants;
+use nodenomad_model::jobs::recovery::{LOST_MAX, SHARDS_MAX};
+use nodenomad_model::metadata::access::{Rule, Verb};
+use nodenomad_net::wire::{
+    Failure, RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryCallReply,
+};
 use prost::Message;
 
 use super::NodeRequestHandler;
 use super::failures::forbidden;
-use nodenomad_model::access::{Rule, Verb};
-use nodenomad_model::data_job::grants;
-use nodenomad_model::id::{NodeId, ShardId, format_nodes};
-use nodenomad_model::recovery::{LOST_MAX, SHARDS_MAX};
-use nodenomad_net::wire::{
-    Failure, RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryCallReply,
-};
 
 impl NodeRequestHandler {
     /// `user` is `None` for a member.

@@ -17,15 +17,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_net::transport::{Peer, Refusal, Transport};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::audit::{AuditCaller, AuditOutcome};
-use nodenomad_model::id::NodeId;
-use nodenomad_model::system::SystemKey;
-use nodenomad_net::transport::{Peer, Refusal, Transport};
-
 use super::NodeRequestHandler;
+use crate::audit::{AuditCaller, AuditOutcome};
 
 /// Maximum number of refusals that wait to be examined. The transport drops further ones, but still counts
 /// them in its metrics.

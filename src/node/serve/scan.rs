@@ -19,11 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use nodenomad_model::class::{Classes, Storage};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::metadata::class::{Classes, Storage};
 use nodenomad_model::reason;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{self, Consistency, Failure, reply};
 use nodenomad_query::{EvalError, OBSERVE, PageBuilder, Program};

@@ -1,11 +1,10 @@
 //! Serves the requests about scrubs: those of clients on the meta leader, and the meta leader's steps on every node.
 
 use bytes::Bytes;
-use prost::Message;
-
-use nodenomad_model::access::Verb;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::wire::{Failure, FailureCode, ScrubReply, ScrubRequest, ScrubStep, ScrubStepReply};
+use prost::Message;
 
 use super::NodeRequestHandler;
 use super::failures::{failure, forbidden};

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{Failure, Get, GetReply};
 use nodenomad_replication::raft::group::Wake;

@@ -19,7 +19,7 @@ use std::pin::pin;
 
 use futures_util::stream::{self, FuturesOrdered};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
-use nodenomad_model::shared_write::{SHARED_WRITES_MAX, is_shareable};
+use nodenomad_model::requests::shared_write::{SHARED_WRITES_MAX, is_shareable};
 use nodenomad_model::wire::{Outcome, Refusal, Write, outcome};
 use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Point, fault};

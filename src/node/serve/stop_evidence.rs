@@ -1,8 +1,8 @@
-//! This node's evidence for the decision whether nodes can stop ([`nodenomad_model::can_stop`]).
+//! This node's evidence for the decision whether nodes can stop ([`nodenomad_model::reports::can_stop`]).
 
-use nodenomad_model::can_stop::Intent;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::reports::can_stop::Intent;
 use nodenomad_model::wire::{JobRecord, Member};
 use nodenomad_net::wire::{StopEvidence, TargetVoters};
 

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use nodenomad_model::evaluate::{LockHolder, check_operations};
-use nodenomad_model::key::Key;
-use nodenomad_model::layers;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{ABSENT_KEYS_MAX, BYTES_MAX, KEYS_MAX, TxnId, range_of};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::shard::evaluate::{LockHolder, check_operations};
+use nodenomad_model::shard::layers;
+use nodenomad_model::shard::txn::{ABSENT_KEYS_MAX, BYTES_MAX, KEYS_MAX, TxnId, range_of};
 use nodenomad_model::wire::{
     Locked, Operation, Outcome, Transaction, Write, operation, outcome, read_set_entry,
 };

@@ -5,27 +5,26 @@
 
 use std::time::Duration;
 
-use prost::Message;
-use tokio::time::Instant;
-
-use crate::disk_space::may_grow;
-use crate::txn::OUTDATED_RULES;
-use nodenomad_model::cluster_time::check_expiry;
-use nodenomad_model::evaluate::check;
-use nodenomad_model::fence::{claim, is_write};
+use nodenomad_model::clock::cluster_time::check_expiry;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, VALUE_MAX_BYTES};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::reason::{NEEDS_TRANSACTION, OVERLOADED, fill};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::shard::evaluate::check;
+use nodenomad_model::shard::fence::{claim, is_write};
 use nodenomad_model::wire::{Operation, Outcome, Owner, Refusal, Write, operation, outcome};
 use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
+use prost::Message;
+use tokio::time::Instant;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, commit_failure, failure, invalid, value_too_large};
 use super::transactions::check_writable_key;
+use crate::disk_space::may_grow;
+use crate::txn::OUTDATED_RULES;
 
 /// Maximum encoded size of one write, including its keys, in bytes. A write must fit in a log record and in
 /// the frames that carry it to the other replicas.

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::member::{Bootstrap, read_file, write_file};
 use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
-use nodenomad_model::map::WEIGHT_DEFAULT;
+use nodenomad_model::metadata::map::WEIGHT_DEFAULT;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{JoinToken, Secrets};

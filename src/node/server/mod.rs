@@ -104,11 +104,11 @@ pub struct ServerOptions {
     pub http_listen: Option<SocketAddr>,
     /// HOST or HOST:PORT at which other nodes reach this one. Defaults to the listen address.
     pub advertise: Option<String>,
-    /// The label of a [`nodenomad_model::locality::Locality`].
+    /// The label of a [`nodenomad_model::metadata::locality::Locality`].
     pub zone: String,
     /// The node's relative capacity. 100 is an ordinary node. `None` keeps the recorded weight.
     pub weight: Option<u32>,
-    /// The normalized [`nodenomad_model::label`]s with which the node was started.
+    /// The normalized [`nodenomad_model::metadata::label`]s with which the node was started.
     pub labels: Vec<String>,
     /// Disables authentication. Allowed only on a loopback address. A node keeps the mode of its first start.
     pub insecure: bool,

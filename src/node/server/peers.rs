@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::wall_clock::SystemWallClock;
-use nodenomad_model::map::WEIGHT_DEFAULT;
+use nodenomad_model::metadata::map::WEIGHT_DEFAULT;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;

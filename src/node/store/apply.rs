@@ -9,17 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use prost::Message;
-
-use nodenomad_model::evaluate::{ApplyError, LockHolder, Rows, ShardState};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::{RowKind, Version};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::shard::evaluate::{ApplyError, LockHolder, Rows, ShardState};
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::planted_bug;
+use prost::Message;
 
 use super::deletions::Deletion;
 use super::engine::EngineError;

@@ -10,12 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{Change, ChangeKind, ChangePage};
+use nodenomad_model::data::key::{Key, KeyRange};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
-
-use nodenomad_model::feed::{Change, ChangeKind, ChangePage};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
 
 /// The largest budget, which keeps the offsets of keys far below `u32::MAX`.
 const BUDGET_MAX_BYTES: usize = 128 << 20;

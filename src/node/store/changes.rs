@@ -7,13 +7,13 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 
-use nodenomad_model::feed::{
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{
     Change, ChangeKind, ChangePage, ChangePageBuilder, VersionPage, VersionPageBuilder, VersionQuery,
     changes_of, version_bytes,
 };
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_runs::LazyVersion;
 

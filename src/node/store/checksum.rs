@@ -4,10 +4,10 @@
 //! a bounded number of memtable keys and looks old versions up by key. The two share only the iterators over a single
 //! layer, so a fault in merging, paging or choosing a version makes them disagree.
 
-use nodenomad_model::checksum::Checksum;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::checksum::Checksum;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_net::fault::{Knob, knob};
 
 use super::engine::EngineError;

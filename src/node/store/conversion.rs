@@ -18,10 +18,10 @@ use std::sync::Arc;
 
 use nodenomad_machine::disk::{is_out_of_space, newer_format_error};
 use nodenomad_machine::versions::VersionTracker;
-use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_net::error_chain;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_runs::Row;

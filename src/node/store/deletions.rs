@@ -2,12 +2,11 @@
 
 use std::collections::VecDeque;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
 
 /// Deletions that wait for the collector. Further ones are left to its periodic scan.
 const WAITING_MAX: usize = 1024;

@@ -13,15 +13,14 @@
 
 use std::sync::Arc;
 
-use prost::Message;
-
-use nodenomad_model::feed::version_bytes;
-use nodenomad_model::job::verify::DigestReport;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::version_bytes;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::job::verify::DigestReport;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_runs::LazyVersion;
+use prost::Message;
 
 use super::engine::EngineError;
 use super::error::StoreError;

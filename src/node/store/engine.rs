@@ -5,9 +5,9 @@ use std::io;
 use std::sync::Arc;
 
 use nodenomad_machine::disk::{is_out_of_descriptors, is_out_of_space};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_model::wire;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_runs::{LazyVersion, RunError};

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use nodenomad_model::evaluate::ApplyError;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::shard::evaluate::ApplyError;
 use nodenomad_model::wire;
 
 use super::engine::{BoxError, EngineError};

@@ -5,12 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nodenomad_model::data::collection::field_expiry::first_expiry_ms;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::{RowKind, Version};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use nodenomad_model::collection::field_expiry::first_expiry_ms;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::{RowKind, Version};
 
 /// Beyond this size, the hashes that are due last leave the schedule.
 pub const EXPIRING_HASHES_MAX_BYTES: usize = 8 << 20;

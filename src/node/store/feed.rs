@@ -13,15 +13,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{Change, version_bytes};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_net::fault::{Knob, knob};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-
-use nodenomad_model::feed::{Change, version_bytes};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Knob, knob};
 
 use super::backlog::Backlogs;
 

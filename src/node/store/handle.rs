@@ -8,21 +8,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, RwLockReadGuard};
-
 use nodenomad_machine::disk::{Disk, newer_format_error};
 use nodenomad_machine::versions::VersionTracker;
-use nodenomad_model::dedup::{DedupTable, DedupTableSize};
-use nodenomad_model::evaluate::{LockHolder, ShardState, SplitChild};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::job::verify::DigestReport;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::TxnTable;
+use nodenomad_model::jobs::job::verify::DigestReport;
+use nodenomad_model::shard::dedup::{DedupTable, DedupTableSize};
+use nodenomad_model::shard::evaluate::{LockHolder, ShardState, SplitChild};
+use nodenomad_model::shard::txn::TxnTable;
 use nodenomad_model::wire;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, ExtraBug, planted};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, RwLockReadGuard};
 
 use super::backend::CorruptionFlag;
 use super::budget::{MemoryBudget, MemoryReservation};

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nodenomad_machine::disk::{Disk, newer_format_error};
-use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_runs::RunStream;
 

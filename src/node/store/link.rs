@@ -1,16 +1,15 @@
-//! Hard links to the runs of a frozen neighbor, for a merge without a copy ([`nodenomad_model::link_merge`]).
+//! Hard links to the runs of a frozen neighbor, for a merge without a copy ([`nodenomad_model::jobs::link_merge`]).
 //!
 //! One commit adds the runs to the manifest, outside the shard's bounds, and records the attempt in the header. From then
 //! on they are like the flushed rows of a copying merge: snapshots carry them, and the first flush after an abort drops
 //! them. Compactions may rewrite them, because the merged shard's watermark is at least this shard's.
 
-use tokio::sync::OwnedMutexGuard;
-
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::link_merge::tables_overflow;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::link_merge::tables_overflow;
 use nodenomad_model::wire;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_runs::RunSource;
+use tokio::sync::OwnedMutexGuard;
 
 use super::database::catch_corruption;
 use super::error::StoreError;

@@ -6,9 +6,9 @@
 
 use std::sync::atomic::Ordering;
 
-use nodenomad_model::evaluate::{LockHolder, ShardState};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::shard::evaluate::{LockHolder, ShardState};
 
 use super::handle::Store;
 

@@ -12,11 +12,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
 
 use bytes::Bytes;
-
-use nodenomad_model::evaluate::from_row;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
+use nodenomad_model::shard::evaluate::from_row;
 use nodenomad_model::wire;
 
 use super::order_key::{INLINE_KEY_BYTES, OrderKey};

@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_net::fault::{Knob, knob};
 
 use super::memtable::Memtable;
@@ -114,8 +114,9 @@ impl MemtableStack {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::data::row::RowKind;
+
     use super::*;
-    use nodenomad_model::row::RowKind;
 
     fn write(stack: &mut MemtableStack, key: &str, stamp: u64) {
         let version = Version {

@@ -5,9 +5,9 @@
 //! bounds, where reads do not see them and flushes keep them. They must not mix with stale rows in the same
 //! range, so ingestion may start only after every replica has removed such rows (`replica::cleanup`).
 
-use nodenomad_model::evaluate::to_row;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::evaluate::to_row;
 use nodenomad_model::wire;
 
 use super::engine::EngineError;

@@ -7,12 +7,11 @@
 use std::sync::atomic::Ordering;
 
 use futures_util::StreamExt;
-use prost::Message;
-
-use nodenomad_model::evaluate::reads_of;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::Version;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::Version;
+use nodenomad_model::shard::evaluate::reads_of;
 use nodenomad_model::wire;
+use prost::Message;
 
 use super::apply::{CommittedEntry, CommittedPayload};
 use super::engine::EngineError;

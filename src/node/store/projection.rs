@@ -1,7 +1,7 @@
 //! Projection pushdown: a read states which values it needs, so that the other large values stay on the disk.
 
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::row::{RowKind, Version};
 use nodenomad_runs::LazyVersion;
 
 use super::engine::{EngineError, load};

@@ -12,13 +12,12 @@ use std::cmp::Ordering;
 use std::iter::Peekable;
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
-
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_runs::LazyVersion;
+use tokio::sync::Semaphore;
 
 use super::engine::{EngineError, RowScan};
 use super::error::StoreError;

@@ -7,11 +7,10 @@
 //! I/O.
 
 use bytes::Bytes;
-
-use nodenomad_model::evaluate::ShardState;
-use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nodenomad_machine::disk::Disk;
-use nodenomad_model::key::Key;
-use nodenomad_model::row::Version;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::Version;
 use nodenomad_runs::Row;
 
 use super::backend::CorruptionFlag;

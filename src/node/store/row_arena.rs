@@ -5,8 +5,7 @@
 //! a single hash table blocked them for up to half a second (traced while loading five million keys).
 
 use hashbrown::HashTable;
-
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 
 use super::version_chain::VersionChain;
 
@@ -110,9 +109,10 @@ fn spread(tag: u32) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::clock::time::Timestamp;
+    use nodenomad_model::data::row::Version;
+
     use super::*;
-    use nodenomad_model::row::Version;
-    use nodenomad_model::time::Timestamp;
 
     fn row(n: u64) -> Row {
         (Key::from_name(&n.to_be_bytes()).unwrap(), VersionChain::new(Version::tombstone(Timestamp(n))))

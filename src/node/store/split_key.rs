@@ -1,7 +1,7 @@
 //! Chooses the key at which a shard is split: a short prefix near the weighted median of a sample of its keys.
 
-use nodenomad_model::balance::boundary::{Boundaries, TOLERANCE_DIVISOR};
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::schedule::balance::boundary::{Boundaries, TOLERANCE_DIVISOR};
 
 use super::error::StoreError;
 use super::handle::Store;

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use nodenomad_model::retention::overflow_watermark;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::shard::retention::overflow_watermark;
 
 use super::handle::Store;
 use super::lsm::snapshot::{RunSnapshot, RunStats};

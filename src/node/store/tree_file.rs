@@ -15,16 +15,15 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
-use prost::Message;
-use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
-
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::disk::overlay::overlay_file;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::Version;
 use nodenomad_model::wire;
 use nodenomad_runs::LazyVersion;
+use prost::Message;
+use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::backend::CorruptionFlag;
 use super::database::{CACHE_BYTES, META, OpenDatabase, catch_corruption, read_header, read_state};

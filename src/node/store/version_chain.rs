@@ -6,9 +6,8 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::row::Version;
 
 /// Memory used per version, in addition to its value.
 const VERSION_OVERHEAD_BYTES: usize = 80;

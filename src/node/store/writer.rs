@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::shard::evaluate::ShardState;
 
 use super::backend::CorruptionFlag;
 use super::database::{CACHE_BYTES, OpenDatabase, catch_corruption, read_header, read_state};

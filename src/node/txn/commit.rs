@@ -7,15 +7,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use prost::Message;
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
-
-use nodenomad_model::evaluate::{committed_at, condition_holds};
-use nodenomad_model::key::{Key, KeyError, KeyRange};
-use nodenomad_model::layers;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{COMMIT_LIMIT_MS, TxnId, UnresolvedParts};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyError, KeyRange};
+use nodenomad_model::shard::evaluate::{committed_at, condition_holds};
+use nodenomad_model::shard::layers;
+use nodenomad_model::shard::txn::{COMMIT_LIMIT_MS, TxnId, UnresolvedParts};
 use nodenomad_model::wire::{
     self, Identity, Operation, Outcome, Owner, ReadSetEntry, Refusal, Span, Step, Transaction, outcome,
     read_set_entry, step,
@@ -23,6 +19,9 @@ use nodenomad_model::wire::{
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::CommitRequest;
 use nodenomad_replication::stages;
+use prost::Message;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
 
 use super::TxnCoordinator;
 use super::error::CommitError;

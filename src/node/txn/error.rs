@@ -15,7 +15,7 @@ pub enum CommitError {
     #[error("the disk of the shard's leader is full")]
     Full,
     #[error(transparent)]
-    Key(#[from] nodenomad_model::key::KeyError),
+    Key(#[from] nodenomad_model::data::key::KeyError),
 }
 
 impl From<RouteError> for CommitError {

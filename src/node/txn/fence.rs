@@ -1,19 +1,14 @@
-//! The node's side of the write fence ([`nodenomad_model::fence`]): checks writes against the current rules, and brings
+//! The node's side of the write fence ([`nodenomad_model::shard::fence`]): checks writes against the current rules, and brings
 //! changes of the rules into force while this node leads the meta shard.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
-
-use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::data_job::{JobClaim, JobKind, WriteRefusal};
-use nodenomad_model::fence::{is_write, prefix_range};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::jobs::data_job::{JobClaim, JobKind, WriteRefusal};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::shard::fence::{is_write, prefix_range};
 use nodenomad_model::wire::{
     FenceMark, Identity, Operation, Owner, PendingChange, RaiseFence, Refusal, Step, outcome, step,
 };
@@ -21,10 +16,14 @@ use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_schema::Schemas;
 use nodenomad_schema::index::{self, PROGRESS_ID};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 use super::TxnCoordinator;
 use super::error::CommitError;
 use super::route::RouteError;
+use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
+use crate::meta::view::ClusterMetadata;
 
 /// Timeout for raising the number on one shard.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(2);

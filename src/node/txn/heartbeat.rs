@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::data::key::Key;
+use nodenomad_model::shard::txn::{LOCK_LIMIT_MS, TxnId};
+use nodenomad_net::wire::TxnStatusRequest;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-
-use nodenomad_model::key::Key;
-use nodenomad_model::txn::{LOCK_LIMIT_MS, TxnId};
-use nodenomad_net::wire::TxnStatusRequest;
 
 use super::TxnCoordinator;
 

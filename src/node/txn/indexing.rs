@@ -14,23 +14,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tokio::time::Instant;
-
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::fence::is_write;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::KEYS_MAX;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
+use nodenomad_model::shard::fence::is_write;
+use nodenomad_model::shard::txn::KEYS_MAX;
 use nodenomad_model::wire::{
     Conflict, Operation, Outcome, ReadSetEntry, Transaction, outcome, read_set_entry,
 };
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_schema::{IndexUpdate, Schemas, StoredSchema, index};
+use tokio::time::Instant;
 
 use super::TxnCoordinator;
 use super::error::CommitError;
 use super::route::RouteError;
+use crate::meta::view::ClusterMetadata;
 
 /// Maximum number of index entries that one transaction changes.
 pub const INDEX_CHANGES_MAX: usize = 2 * KEYS_MAX;

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nodenomad_model::evaluate::{LockHolder, access_kind, committed_at, part_of};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{KeyAccess, LOCK_LIMIT_MS, TxnId, UnresolvedParts, range_of};
+use nodenomad_model::shard::evaluate::{LockHolder, access_kind, committed_at, part_of};
+use nodenomad_model::shard::txn::{KeyAccess, LOCK_LIMIT_MS, TxnId, UnresolvedParts, range_of};
 use nodenomad_model::wire::{self, Outcome, Refusal, Step, outcome, step};
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::{OutcomeState, StepRequest, TxnStatusRequest, step_reply, step_request};

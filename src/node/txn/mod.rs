@@ -6,7 +6,7 @@
 //! transaction, and leaders periodically resolve old locks (`lock_resolver`). Leaders also keep readers from
 //! starving writers (`waiting_writers`). `validation` checks the read set of a strict read-only transaction.
 //! `trace` explains the state of a transaction to operators.
-//! [`nodenomad_model::txn`] describes the steps and why the protocol is safe under every crash.
+//! [`nodenomad_model::shard::txn`] describes the steps and why the protocol is safe under every crash.
 //!
 //! ## Invariants and what guards each
 //!
@@ -49,13 +49,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::data_job::is_job_key;
-use nodenomad_model::evaluate::{self, LockHolder, from_row, to_row};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{TxnId, range_of};
+use nodenomad_model::jobs::data_job::is_job_key;
+use nodenomad_model::shard::evaluate::{self, LockHolder, from_row, to_row};
+use nodenomad_model::shard::txn::{TxnId, range_of};
 use nodenomad_model::wire::{Operation, Span, Transaction, operation, step};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, planted};

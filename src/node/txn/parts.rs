@@ -6,14 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use prost::Message;
-
+use nodenomad_model::data::key::{Key, KeyError, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyError, KeyRange};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::txn::{PART_OPERATIONS_MAX, range_of, span_of};
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::shard::txn::{PART_OPERATIONS_MAX, range_of, span_of};
 use nodenomad_model::wire::{Operation, ReadSetEntry, Span, Transaction, read_set_entry};
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
+use prost::Message;
 
 /// Maximum size of a part, in bytes. A larger operation gets a part of its own.
 const PART_MAX_BYTES: usize = 4 << 20;
@@ -191,9 +190,13 @@ mod tests {
                 epoch: 1,
                 ..Default::default()
             };
-            let name = nodenomad_model::system::SystemKey::Shard(ShardId(n as u64 + 1)).key();
-            map.set(&name, Some(&record.encode_to_vec()), nodenomad_model::time::Timestamp(n as u64 + 1))
-                .unwrap();
+            let name = nodenomad_model::metadata::system::SystemKey::Shard(ShardId(n as u64 + 1)).key();
+            map.set(
+                &name,
+                Some(&record.encode_to_vec()),
+                nodenomad_model::clock::time::Timestamp(n as u64 + 1),
+            )
+            .unwrap();
         }
         map
     }

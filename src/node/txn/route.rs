@@ -6,11 +6,8 @@
 
 use std::time::Duration;
 
-use prost::Message;
-use tokio::time::{Instant, sleep, timeout};
-
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
 use nodenomad_model::wire::{Outcome, Step};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::kind;
@@ -18,6 +15,8 @@ use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{
     OutcomeReply, PeerFailureCode, StepReply, StepRequest, TxnStatusRequest, step_reply, step_request,
 };
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::TxnCoordinator;
 

@@ -61,11 +61,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use nodenomad_model::clock::time::{CLOCK_BOUND_MS, Timestamp};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::{Shard, ShardMap};
-use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
-use nodenomad_model::txn::span_of;
+use nodenomad_model::metadata::map::{Shard, ShardMap};
+use nodenomad_model::shard::txn::span_of;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::{
     MembershipView, ShardVoters, StepReply, StepRequest, Voters, step_reply, step_request,
@@ -358,11 +358,12 @@ impl RoundResponses {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ShardMap;
-    use nodenomad_model::system::SystemKey;
+    use nodenomad_model::metadata::system::SystemKey;
     use nodenomad_model::wire::{ReplicaRecord, ReplicaRole, ShardRecord};
     use prost::Message;
+
+    use super::*;
 
     /// Returns a map of two shards: from the first user key to `m` on nodes 1 to 3, and from `m` onward on
     /// nodes 3 to 5.

@@ -4,7 +4,7 @@
 //! Each member has partial information. The coordinator knows which steps are awaiting a response and why the
 //! transaction was aborted. Shard leaders know which keys the transaction has locked and which transactions
 //! it is waiting for. To explain a transaction, a member queries all members and formats their responses as
-//! sentences ([`nodenomad_model::why::transaction`]).
+//! sentences ([`nodenomad_model::reports::why::transaction`]).
 //!
 //! Guarantees: memory use is bounded, queries have no side effects, and members that do not respond are
 //! omitted. The data does not survive a restart. It can end a writer's wait for a lock, but decides no outcome.
@@ -14,21 +14,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
-use tokio::time::Instant;
-
-use nodenomad_model::evaluate::LockHolder;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{TransactionName, TxnId};
-use nodenomad_model::why::transaction::{self as why, TxnFacts};
+use nodenomad_model::reports::why::transaction as why;
+use nodenomad_model::reports::why::transaction::TxnFacts;
+use nodenomad_model::shard::evaluate::LockHolder;
+use nodenomad_model::shard::txn::{TransactionName, TxnId};
 use nodenomad_model::wire::{Outcome, Refusal, outcome};
 use nodenomad_net::wire::{
     AbortCause, OldLock, OutcomeReply, OutcomeState, StepReply, StepRequest, Trace, TraceAbort, TraceLock,
     TraceWait, TransactionContention, TxnStatusRequest, step_reply, step_request,
 };
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use tokio::time::Instant;
 
 use super::TxnCoordinator;
 use super::error::CommitError;

@@ -24,9 +24,9 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use nodenomad_model::key::{Key, KeyError, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{TxnId, range_of};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyError, KeyRange};
+use nodenomad_model::shard::txn::{TxnId, range_of};
 use nodenomad_model::wire::{
     self, Outcome, ReadSetEntry, Refusal, Step, Transaction, outcome, read_set_entry, step,
 };

@@ -20,14 +20,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use nodenomad_model::evaluate::{LockHolder, access_kind, part_of};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::txn::{KeyAccess, LockConflict, TxnId, range_of};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::evaluate::{LockHolder, access_kind, part_of};
+use nodenomad_model::shard::txn::{KeyAccess, LockConflict, TxnId, range_of};
 use nodenomad_model::wire::{self, Outcome, Step, outcome, read_set_entry, step};
 use nodenomad_net::fault::{Bug, planted};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// A rejected writer is expected to retry within this time.
 const RETRY_WINDOW: Duration = Duration::from_secs(1);
@@ -155,9 +154,10 @@ pub(super) fn written_keys(step: &Step) -> Vec<Key> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::clock::time::Timestamp;
     use nodenomad_model::wire::{Identity, Operation, Prepare, Put, ReadSetEntry, Transaction, operation};
+
+    use super::*;
 
     fn key(name: &str) -> Key {
         Key::from_name(name.as_bytes()).unwrap()

@@ -1,9 +1,17 @@
-//! Observed-remove sets, maps, lists and streams, in the head and page rows of [`nodenomad_model::collection`].
+//! Observed-remove sets, maps, lists and streams, in the head and page rows of [`nodenomad_model::data::collection`].
 //!
 //! Each member and field has its own version vector. The key's vector records who has changed the collection, so that
 //! a late delete knows whether it has observed all of it.
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::dict::{Dict, Hash};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::{Changes, Collection, CollectionError, End, Kind, PageNumber, Pages};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_net::planted_bug::{Bug, planted};
+use nodenomad_net::wire::{DeadLetterReason, VersionKind};
 
 use super::execution::{Done, Execution};
 use super::registers::{self, Replacement};
@@ -11,14 +19,6 @@ use crate::keys;
 use crate::rows::{Row, Rows, Stop};
 use crate::vector::Vector;
 use crate::write::{ELEMENTS_MAX, Refusal};
-use nodenomad_model::collection::dict::{Dict, Hash};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Changes, Collection, CollectionError, End, Kind, PageNumber, Pages};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_net::planted_bug::{Bug, planted};
-use nodenomad_net::wire::{DeadLetterReason, VersionKind};
 
 /// The collection at the operation's key, which may not exist yet.
 struct Stored<'a> {

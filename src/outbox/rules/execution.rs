@@ -3,17 +3,17 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::class::{Class, Writes};
+use nodenomad_net::wire::available_write::Change;
+use nodenomad_net::wire::{AvailableWrite, DeadLetter, DeadLetterReason, LaneOperation, VersionKind};
 
 use crate::keys;
 use crate::rows::{Need, Row, Rows, Stop};
 use crate::vector::{Context, Vector};
 use crate::write::{self, Refusal};
-use nodenomad_model::class::{Class, Writes};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::available_write::Change;
-use nodenomad_net::wire::{AvailableWrite, DeadLetter, DeadLetterReason, LaneOperation, VersionKind};
 
 /// Everything besides the rows on which the effect of an operation depends.
 pub struct Execution<'a> {

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use crate::rows::{Need, Rows, Stop};
 use crate::write::Refusal;
 pub use execution::{Done, Execution};
-use nodenomad_model::collection::End;
+use nodenomad_model::data::collection::End;
 use nodenomad_net::wire::DeadLetterReason;
 use nodenomad_net::wire::available_write::Change;
 

@@ -1,17 +1,17 @@
 //! Last-writer-wins registers, counters and times to live. The fields of a hash use the same rules.
 
 use bytes::Bytes;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::class::Conflict;
+use nodenomad_net::planted_bug::{Bug, planted};
+use nodenomad_net::wire::available_write::Change;
+use nodenomad_net::wire::{AvailableWrite, DeadLetter, DeadLetterReason, Elements, VersionKind};
 
 use super::execution::{Done, Execution};
 use crate::keys;
 use crate::rows::{MergeCall, Need, Row, Rows, Stop};
 use crate::vector::{Context, Vector, Verdict};
 use crate::write::Refusal;
-use nodenomad_model::class::Conflict;
-use nodenomad_model::row::RowKind;
-use nodenomad_net::planted_bug::{Bug, planted};
-use nodenomad_net::wire::available_write::Change;
-use nodenomad_net::wire::{AvailableWrite, DeadLetter, DeadLetterReason, Elements, VersionKind};
 
 /// A put or delete of a key or of one of its fields. `None` is an absent value.
 pub struct Replacement<'a> {

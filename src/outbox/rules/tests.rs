@@ -3,21 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use prost::Message;
-
-use super::{Execution, Outcome, execute};
-use crate::rows::{Need, Row, Rows};
-use crate::{keys, merge};
-use nodenomad_model::class::Class;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::{Collection, PageNumber, Pages};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::{Collection, PageNumber, Pages};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::class::Class;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
     AvailableWrite, DeadLetter, DeadLetterReason, Elements, FieldIncrement, LaneOperation,
 };
+use prost::Message;
+
+use super::{Execution, Outcome, execute};
+use crate::rows::{Need, Row, Rows};
+use crate::{keys, merge};
 
 /// Commits one operation at a time. A commit's timestamp is its number, and its time is `NOW_MS`.
 struct Store {

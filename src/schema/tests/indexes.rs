@@ -3,6 +3,9 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_query::{Dialect, Expr, Parser, Value};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -13,9 +16,6 @@ use crate::{
     INDEXED_ITEMS_MAX, Impact, IndexChoice, IndexRequest, OrderedLookup, Schema, SortKey, StoredSchema,
     compare,
 };
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_query::{Dialect, Expr, Parser, Value};
 
 const PROPERTIES: &str = r#""properties": {"a": {}, "b": {}, "c": {}, "o": {"properties": {"n": {}}},
     "tags": {"type": "array"}, "p": {"type": ["number", "string", "null"], "x-index": true}}"#;

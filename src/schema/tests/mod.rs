@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::wire::{Delete, Operation, Put, SchemaProgress, operation};
+use nodenomad_query::Value;
 use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
 use crate::rules::{ANY, Rule, RuleId, Rules};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Delete, Operation, Put, SchemaProgress, operation};
-use nodenomad_query::Value;
 
 const PERSON: &str = r#"{
   "title": "Person", "x-prefix": "/p/", "required": ["name"], "additionalProperties": false,

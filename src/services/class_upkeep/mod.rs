@@ -1,4 +1,4 @@
-//! Background work for data classes on disk ([`nodenomad_model::class`]).
+//! Background work for data classes on disk ([`nodenomad_model::metadata::class`]).
 //!
 //! | module | work |
 //! |---|---|
@@ -15,8 +15,8 @@ pub use renewal::Renewal;
 pub use size_limit::SizeLimits;
 
 use nodenomad_client::{Client, Error};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::wire::{Check, Condition, Operation, Transaction, condition, operation};
 use nodenomad_net::backoff::Backoff;
 

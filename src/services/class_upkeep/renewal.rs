@@ -15,15 +15,15 @@
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
+use nodenomad_client::{Client, Error};
+use nodenomad_model::data::key::Key;
+use nodenomad_net::backoff::Backoff;
+use nodenomad_node::meta::view::ClusterMetadata;
+use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 use tokio::time::sleep;
 
 use super::{CONCURRENT_WRITES, RETRY};
 use crate::context::{Context, request_failed};
-use nodenomad_client::{Client, Error};
-use nodenomad_model::key::Key;
-use nodenomad_net::backoff::Backoff;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 
 /// How long a renewal waits, so that it does not abort the transaction or compare-and-set that read the key.
 const DELAY: Duration = Duration::from_millis(50);

@@ -22,13 +22,13 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use nodenomad_client::forward::WriteOutcome;
-use nodenomad_model::class::{
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::metadata::class::{
     Evict, EvictionPlan, PrefixClass, UsageSampler, eviction_plan, unmeasured_allowance,
 };
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Delete, operation};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_node::meta::view::ClusterMetadata;

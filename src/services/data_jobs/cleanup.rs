@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_client::{Client, Error};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::jobs::data_job::{Cleanup, DataJob, progress_key, receipt_key};
+use nodenomad_node::meta::view::ClusterMetadata;
+use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 use tokio::time::timeout;
 
 use crate::context::{Context, request_failed};
-use nodenomad_client::{Client, Error};
-use nodenomad_model::data_job::{Cleanup, DataJob, progress_key, receipt_key};
-use nodenomad_model::key::Key;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 
 /// The pause between two steps, so that a series of flushes is cleaned up in batches.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,17 +6,17 @@
 //! after it gave up. A deletion with `written_until` never removes a key that is newer than that timestamp.
 
 use futures_util::TryStreamExt;
-
-use super::run::{JobResult, Run};
-use super::sweep::{Page, PageRequest, Sweep, remaining_span, sweep};
 use nodenomad_backup::catalog::{drop_schema, drop_view};
 use nodenomad_backup::row_writes::{RowWrites, all_pages};
 use nodenomad_client::{Snapshot, StoredRow, TRIES_MAX};
 use nodenomad_graph::Graph;
-use nodenomad_model::data_job::{JobPhase, JobProgress};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::data_job::{JobPhase, JobProgress};
+
+use super::run::{JobResult, Run};
+use super::sweep::{Page, PageRequest, Sweep, remaining_span, sweep};
 
 /// A page ends once its keys have this many bytes.
 const PAGE_MAX_BYTES: usize = 1 << 20;

@@ -1,4 +1,4 @@
-//! Runs data jobs on the meta leader. [`nodenomad_model::data_job`] describes the protocol.
+//! Runs data jobs on the meta leader. [`nodenomad_model::jobs::data_job`] describes the protocol.
 //!
 //! Each generation of a job is one task. After an interruption, the task runs the job's steps again from the first.
 //! The steps before and after the page loop are idempotent, and the loop continues at its progress row.
@@ -29,13 +29,14 @@ use tokio::sync::Semaphore;
 
 pub use cleanup::JobCleanup;
 
-use crate::context::{Context, request_failed};
 use nodenomad_client::job_error;
 use nodenomad_client::schema::SchemaError;
-use nodenomad_model::data_job::wire::JobError;
-use nodenomad_model::data_job::{DataJob, JobKind, JobState};
+use nodenomad_model::jobs::data_job::wire::JobError;
+use nodenomad_model::jobs::data_job::{DataJob, JobKind, JobState};
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+
+use crate::context::{Context, request_failed};
 use run::{Interruption, JobResult, Run};
 
 /// Number of jobs that check or rewrite rows at a time. The check of a migration can take 128 MiB.

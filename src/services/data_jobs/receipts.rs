@@ -3,27 +3,27 @@
 //! A receipt's timestamp C is the commit timestamp of its page. A key is *unchanged* if no version or tombstone follows
 //! C, apart from the writes of later jobs that were undone, and of their undos. Equal values prove nothing: a session
 //! that was created and ended since must stay ended. Deleting a key that the job has deleted also changes it
-//! ([`nodenomad_model::delete_record`]).
+//! ([`nodenomad_model::shard::delete_record`]).
 //!
 //! A repeated undo skips the keys that an earlier undo of the same job has reverted.
 
 use std::collections::BTreeMap;
 
 use futures_util::TryStreamExt;
-use prost::Message;
-
-use super::run::{Interruption, JobResult, Run};
 use nodenomad_backup::collections::CollectionHead;
 use nodenomad_backup::conflicts::{Candidate, Resolver};
 use nodenomad_backup::row_writes::{all_pages, unless_expired};
 use nodenomad_client::{FoundRow, ReadOptions, Snapshot, StoredRow};
-use nodenomad_model::data_job::wire::Receipt;
-use nodenomad_model::data_job::{DataJob, JobState, OnConflict, receipt_key};
-use nodenomad_model::delete_record::is_delete_record;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::jobs::data_job::wire::Receipt;
+use nodenomad_model::jobs::data_job::{DataJob, JobState, OnConflict, receipt_key};
+use nodenomad_model::shard::delete_record::is_delete_record;
 use nodenomad_net::wire::FailureCode;
+use prost::Message;
+
+use super::run::{Interruption, JobResult, Run};
 
 /// Number of receipts that are read at a time for their timestamps.
 const FETCHED_RECEIPTS: u64 = 32;

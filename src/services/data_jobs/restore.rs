@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
-use super::run::{JobResult, Run};
-use super::sweep::{Page, PageRequest, Sweep, remaining_span, sweep};
-use super::undo_check::check_history;
 use nodenomad_backup::catalog::finish_schemas;
 use nodenomad_backup::conflicts::{Decision, Resolver};
 use nodenomad_backup::graphs::repair_graphs;
 use nodenomad_backup::history_restore::{CHANGES_MAX, DefinitionPolicy, HistoryPlan, HistoryRestore};
 use nodenomad_client::TRIES_MAX;
 use nodenomad_client::schema::SchemaError;
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::needs;
-use nodenomad_model::data_job::wire::{JobError, RestoreHistory};
-use nodenomad_model::data_job::{JobPhase, JobProgress, JobState, RESTORE_LEASE_MS, grants};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::jobs::bulk::needs;
+use nodenomad_model::jobs::data_job::wire::{JobError, RestoreHistory};
+use nodenomad_model::jobs::data_job::{JobPhase, JobProgress, JobState, RESTORE_LEASE_MS, grants};
+use nodenomad_model::metadata::access::Verb;
+use tokio::time::{Instant, sleep};
+
+use super::run::{JobResult, Run};
+use super::sweep::{Page, PageRequest, Sweep, remaining_span, sweep};
+use super::undo_check::check_history;
 
 /// How often the lease of a restore's client is checked.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,25 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use prost::Message;
-use tokio::time::{Instant, sleep};
-
-use crate::context::Context;
 use nodenomad_backup::catalog::Catalog;
 use nodenomad_client::error::describe_step;
 use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_client::schema::{Phase, SchemaError};
 use nodenomad_client::{Cause, Client, Error, ReadOptions, Warnings, job_error};
-use nodenomad_model::access::Rule;
-use nodenomad_model::data_job::wire::JobError;
-use nodenomad_model::data_job::{DataJob, JobPhase, JobProgress, JobState, grants, progress_key};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::jobs::data_job::wire::JobError;
+use nodenomad_model::jobs::data_job::{DataJob, JobPhase, JobProgress, JobState, grants, progress_key};
+use nodenomad_model::metadata::access::Rule;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{Failure, FailureCode, OnBehalfOf, request};
 use nodenomad_node::meta::controller::data_jobs::JobActivity;
 use nodenomad_node::server::NodeHandle;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::{Instant, sleep};
+
+use crate::context::Context;
 
 /// The time limit of one request of a job.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

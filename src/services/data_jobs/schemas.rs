@@ -3,16 +3,17 @@
 //! A migration keeps its position in the schema's progress row, as `Client::migrate` does. It therefore continues where
 //! a client has stopped, and a client can continue after the job was given up.
 
-use super::run::{Interruption, JobResult, Run};
-use super::sweep::{Page, PageRequest, Sweep, sweep};
 use nodenomad_backup::catalog::{compare, drop_schema};
 use nodenomad_backup::row_writes::RowWrites;
 use nodenomad_client::schema::{ApplyOptions, MigrateOptions, Migration, MigrationRun, SchemaError};
 use nodenomad_client::{Effects, job_error};
-use nodenomad_model::data_job::wire::{ApplySchema, JobError, Migrate};
-use nodenomad_model::data_job::{JobPhase, JobProgress};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::jobs::data_job::wire::{ApplySchema, JobError, Migrate};
+use nodenomad_model::jobs::data_job::{JobPhase, JobProgress};
 use nodenomad_net::wire::FailureCode;
+
+use super::run::{Interruption, JobResult, Run};
+use super::sweep::{Page, PageRequest, Sweep, sweep};
 
 struct Rewrite<'a> {
     run: &'a Run,

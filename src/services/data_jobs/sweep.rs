@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use nodenomad_backup::row_writes::RowWrites;
+use nodenomad_client::{Error, Snapshot};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::data_job::wire::{KeyList, Receipt};
+use nodenomad_model::jobs::data_job::{JobProgress, KEPT_EXAMPLES_MAX, progress_key, receipt_key};
+use nodenomad_net::backoff::Backoff;
+use nodenomad_net::fault::{Knob, knob};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::run::{Interruption, JobResult, Run};
-use nodenomad_backup::row_writes::RowWrites;
-use nodenomad_client::{Error, Snapshot};
-use nodenomad_model::data_job::wire::{KeyList, Receipt};
-use nodenomad_model::data_job::{JobProgress, KEPT_EXAMPLES_MAX, progress_key, receipt_key};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::backoff::Backoff;
-use nodenomad_net::fault::{Knob, knob};
 
 /// The delays after a page has failed.
 const BACKOFF: Backoff = Backoff::from_ms(2, 500);

@@ -3,23 +3,24 @@
 
 use std::sync::Arc;
 
+use nodenomad_backup::catalog::{Definition, DefinitionChanges, compare};
+use nodenomad_backup::conflicts::{Decision, Resolver};
+use nodenomad_backup::graphs::repair_graphs;
+use nodenomad_client::Error;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::data_job::wire::Undo;
+use nodenomad_model::jobs::data_job::{DataJob, JobKind, JobPhase, JobProgress, OnConflict};
+use nodenomad_model::requests::lock;
+use nodenomad_model::wording::counted;
+use nodenomad_net::wire::FailureCode;
+
 use super::receipts::Receipts;
 use super::restore::page_of;
 use super::run::{Interruption, JobResult, Run};
 use super::schemas;
 use super::sweep::{Page, PageRequest, Sweep, sweep};
 use super::undo_check::{check_definitions, check_history, check_prefix_is_free, check_rows};
-use nodenomad_backup::catalog::{Definition, DefinitionChanges, compare};
-use nodenomad_backup::conflicts::{Decision, Resolver};
-use nodenomad_backup::graphs::repair_graphs;
-use nodenomad_client::Error;
-use nodenomad_model::data_job::wire::Undo;
-use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobProgress, OnConflict};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::lock;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wording::counted;
-use nodenomad_net::wire::FailureCode;
 
 /// A transaction ends once its old rows have this many bytes.
 const PAGE_MAX_BYTES: u64 = 4 << 20;

@@ -1,20 +1,20 @@
 //! Checks before its first write that an undo can succeed, so that a refusal changes nothing.
 
 use futures_util::TryStreamExt;
-
-use super::receipts::Receipts;
-use super::run::{Interruption, JobResult, Run};
 use nodenomad_backup::catalog::{Definition, DefinitionChanges};
 use nodenomad_backup::conflicts::{Candidate, Resolver, schemas_of};
 use nodenomad_backup::size_limit::limited_classes;
 use nodenomad_client::schema::Schema;
 use nodenomad_client::{Error, ReadOptions, Snapshot};
-use nodenomad_model::data_job::wire::JobError;
-use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, OnConflict, RestoreChoice, RestoreReport};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::jobs::data_job::wire::JobError;
+use nodenomad_model::jobs::data_job::{DataJob, JobKind, JobPhase, OnConflict, RestoreChoice, RestoreReport};
 use nodenomad_net::wire::FailureCode;
+
+use super::receipts::Receipts;
+use super::run::{Interruption, JobResult, Run};
 
 /// The old rows of one step of the check have at most about this many bytes.
 const STEP_MAX_BYTES: u64 = 8 << 20;

@@ -3,18 +3,17 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use prost::Message;
-use tokio::time::sleep;
-
 use nodenomad_client::{Cause, Client, Effects, Error, FoundRow, RangeQuery, Snapshot};
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::materialized::progress_key;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::materialized::progress_key;
+use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{
     FailureCode, ViewList, ViewProgress, ViewRecord, ViewRequest, admin_request, view_request,
 };
 use nodenomad_query::Value;
+use prost::Message;
+use tokio::time::sleep;
 
 use super::definition::ViewQuery;
 use crate::bind::schema_prefix;

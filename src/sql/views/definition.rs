@@ -1,6 +1,6 @@
 //! The queries that a view can maintain, and the keys and values of its rows.
 
-use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
+use nodenomad_model::data::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_query::{
     Accumulator, Aggregate, AggregateKind, Builtin, Dialect, EvalError, Expr, Grouping, Output, Parameters,
     Parser, Program, SyntaxError, Value, WorkBudget, json,

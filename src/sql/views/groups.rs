@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use nodenomad_client::Txn;
-use nodenomad_model::key::Key;
-use nodenomad_model::materialized::{BUCKETS, bucket_key};
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::materialized::{BUCKETS, bucket_key};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_query::codec::{Decoder, Encoder};
 use nodenomad_query::{Accumulator, DecodeError, Groups, Value, WorkBudget};
 

@@ -5,21 +5,20 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use prost::Message;
-use tokio::time::{sleep, timeout};
-
 use nodenomad_client::{Client, Error, ReadOptions, Scan, ScanRange, Txn};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::materialized::{VIEW_ROWS_MAX, progress_key};
-use nodenomad_model::placement::Derived;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::materialized::{VIEW_ROWS_MAX, progress_key};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_model::reason;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::schedule::placement::Derived;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::Owner;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{ViewProgress, ViewRecord};
 use nodenomad_query::{Groups, Value};
+use prost::Message;
+use tokio::time::{sleep, timeout};
 
 use super::catalog::{check_empty, decode_progress};
 use super::definition::ViewQuery;

@@ -1,7 +1,7 @@
 //! Filtering, sorting and selection of the rows in the monitor's lists.
 
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
 use nodenomad_view::activity::Activity;
 use nodenomad_view::view_model::{NodeRow, ShardRow};
 use ratatui::layout::{Position, Rect};

@@ -1,6 +1,11 @@
 //! Draws the heat map. Each level of load has its own shade, so colour is optional.
 
 use bytes::Bytes;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::wire::SplitObstacle;
+use nodenomad_view::humanize::{format_duration, short_count};
+use nodenomad_view::{escape, key_bounds};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};
@@ -12,11 +17,6 @@ use super::{FIXED_LINES, HeatMap};
 use crate::list::first_visible_row;
 use crate::theme::{MUTED, SELECTED, STRONG};
 use crate::widgets::{LineWriter, pane, sparkline, tail};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_net::wire::SplitObstacle;
-use nodenomad_view::humanize::{format_duration, short_count};
-use nodenomad_view::{escape, key_bounds};
 
 const SHADES: [(&str, Color); 5] = [
     ("-", Color::DarkGray),

@@ -3,6 +3,13 @@
 use std::time::Duration;
 
 use futures_util::future::try_join;
+use nodenomad_client::types::ReadSource;
+use nodenomad_client::{Cas, Client, Error};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_view::browse::folder::{self, FolderQuery, Listing};
+use nodenomad_view::browse::{content, text};
+use nodenomad_view::{escape, humanize};
 use tokio::time::sleep;
 
 use super::requests::{
@@ -10,13 +17,6 @@ use super::requests::{
 };
 use super::state::KeyTree;
 use crate::slot::Slot;
-use nodenomad_client::types::ReadSource;
-use nodenomad_client::{Cas, Client, Error};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_view::browse::folder::{self, FolderQuery, Listing};
-use nodenomad_view::browse::{content, text};
-use nodenomad_view::{escape, humanize};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval after an error, and for a full window of folders, each of which can cost a request.

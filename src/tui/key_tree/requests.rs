@@ -1,8 +1,7 @@
 //! The requests of the key tree, and their responses. An error is a message for the user.
 
 use bytes::Bytes;
-
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::browse::folder::Entry;
 
 /// Requests the entries of a folder on both sides of a position.

@@ -4,14 +4,14 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{KEY_MAX_BYTES, SYSTEM_PREFIX};
+use nodenomad_view::browse::folder::Entry;
+use nodenomad_view::escape;
 
 use super::edit::{Draft, Stage};
 use super::requests::{Content, ContentRequest, Position, SaveRequest, Update, Window, WindowRequest};
 use crate::component::Reaction;
-use nodenomad_model::key::{KEY_MAX_BYTES, SYSTEM_PREFIX};
-use nodenomad_model::time::Timestamp;
-use nodenomad_view::browse::folder::Entry;
-use nodenomad_view::escape;
 
 /// The window moves when the selection is this close to its edge.
 const MARGIN_ROWS: usize = 24;

@@ -2,16 +2,16 @@
 
 use bytes::Bytes;
 use crossterm::event::KeyCode;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_net::rng::Rng;
+use nodenomad_view::browse::folder::{Entry, EntryKind};
+use nodenomad_view::browse::text::value_lines;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use super::requests::{Content, Position, SaveOutcome, Update, Window};
 use super::state::{KeyTree, VERSIONS_MAX};
 use crate::component::Reaction;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::rng::Rng;
-use nodenomad_view::browse::folder::{Entry, EntryKind};
-use nodenomad_view::browse::text::value_lines;
 
 /// The entries on each side of an anchor.
 const SIDE: usize = 32;

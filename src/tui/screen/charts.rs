@@ -2,7 +2,7 @@
 //! them.
 
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_model::latency::FINE;
+use nodenomad_model::reports::latency::FINE;
 use nodenomad_net::wire::{Event, EventKind};
 use nodenomad_view::history::{CURRENT_WINDOW_MS, TimeSlot};
 use nodenomad_view::humanize;

@@ -1,9 +1,9 @@
 //! The overview screen: health, request rates, latencies, migrations, data jobs and nodes.
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::job::migration::Stage;
-use nodenomad_model::latency::FINE;
-use nodenomad_model::state::{MigrationState, NodeCondition};
+use nodenomad_model::jobs::job::migration::Stage;
+use nodenomad_model::reports::latency::FINE;
+use nodenomad_model::reports::state::{MigrationState, NodeCondition};
 use nodenomad_model::wording::counted;
 use nodenomad_view::history::CURRENT_WINDOW_MS;
 use nodenomad_view::humanize;

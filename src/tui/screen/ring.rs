@@ -8,8 +8,8 @@ use std::cmp::Reverse;
 use std::f64::consts::TAU;
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::ring::Ring;
-use nodenomad_model::state::NodeCondition;
+use nodenomad_model::reports::state::NodeCondition;
+use nodenomad_model::schedule::ring::Ring;
 use nodenomad_model::wording::counted;
 use nodenomad_view::humanize;
 use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};

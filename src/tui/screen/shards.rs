@@ -1,7 +1,7 @@
 //! The shards screen: a list that can be sorted and filtered, with details of the selected shard below it.
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::state::ReplicaState;
+use nodenomad_model::reports::state::ReplicaState;
 use nodenomad_model::wording::counted;
 use nodenomad_view::cluster::ReplicaView;
 use nodenomad_view::humanize;

@@ -3,6 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::StatusDetails;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::wire::Span;
+use nodenomad_net::wire::{KeySpace, LoadSplitPoint, ShardWork};
+use nodenomad_view::view_model::ViewModel;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use tokio::time::Instant;
@@ -12,11 +17,6 @@ use crate::app::{Event, Sample};
 use crate::draw::lines;
 use crate::heat_map::HeatMap;
 use crate::theme::TerminalCapabilities;
-use nodenomad_client::StatusDetails;
-use nodenomad_model::key::Key;
-use nodenomad_model::wire::Span;
-use nodenomad_net::wire::{KeySpace, LoadSplitPoint, ShardWork};
-use nodenomad_view::view_model::ViewModel;
 
 fn key(name: &str) -> Bytes {
     Key::from_name(name.as_bytes()).unwrap().to_bytes()

@@ -5,12 +5,12 @@
 
 use std::fmt;
 
+use nodenomad_model::requests::text;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::change::{Change, FIELD_LIST, Field, InvalidRecord, Record};
 use crate::escape;
-use nodenomad_model::text;
 
 /// What to try after an invalid record.
 pub const HINT: &str = r#"a line like {"put":{"key":"/a","value":"1"}} or {"del":{"key":"/a"}}"#;

@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-
 use nodenomad_client::types::{LoadedKey, ReadSource};
 use nodenomad_client::{Client, Error, FoundRow, Meter, RangeQuery, Value};
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::elements::{self, Elements, PageBounds, Selection};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::elements::{self, Elements, PageBounds, Selection};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 
 /// How much of a plain value a key browser shows.
 pub const PREVIEW_MAX_BYTES: usize = 64 << 10;

@@ -7,16 +7,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::{Client, Error, Row};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_net::wire::{CatalogReply, CatalogRequest};
 use tokio::time::{Instant, timeout};
 
 use super::content::type_name;
 use super::page::{Folders, PageQuery, Projection, advance};
 use super::sizes;
-use nodenomad_client::{Client, Error, Row};
-use nodenomad_model::collection::Kind;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{CatalogReply, CatalogRequest};
 
 /// After this time, a page of large folders ends early.
 const PAGE_TIME: Duration = Duration::from_millis(100);

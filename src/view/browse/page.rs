@@ -4,11 +4,10 @@
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use tokio::time::Instant;
-
 use nodenomad_client::{Client, Error, RangeQuery, RangeStream, ReadOptions, Row};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use tokio::time::Instant;
 
 /// A page ends after the row with which its keys and values reach this size.
 pub const PAGE_MAX_BYTES: usize = 1 << 20;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::{Client, Error, RangeQuery, ReadOptions, Row};
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::stream::Stream;
+use nodenomad_model::data::collection::{Collection, Kind, PageNumber, Pages};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 
 use super::page::Page;
-use nodenomad_client::{Client, Error, RangeQuery, ReadOptions, Row};
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::Stream;
-use nodenomad_model::collection::{Collection, Kind, PageNumber, Pages};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
 
 /// Opens a collection without its pages.
 struct HeadOnly {

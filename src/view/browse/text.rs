@@ -1,11 +1,11 @@
 //! Formats values and the elements of collections for a terminal. No line contains a control character.
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::elements::Element;
 use serde::de::IgnoredAny;
 
 use super::content::preview;
 use crate::{escape, humanize};
-use nodenomad_model::collection::elements::Element;
 
 /// Deeper levels of JSON are not indented further, which bounds the size of the text.
 const INDENT_LEVELS_MAX: usize = 12;

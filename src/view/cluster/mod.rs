@@ -8,16 +8,15 @@ pub mod problems;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use serde::Serialize;
-
-use nodenomad_model::key::Key;
-use nodenomad_model::locality::Locality;
-use nodenomad_model::map::NodeState;
-use nodenomad_model::placement::META_VOTERS_MAX;
-use nodenomad_model::state::{NodeCondition, ReplicaState};
-use nodenomad_model::voters;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::locality::Locality;
+use nodenomad_model::metadata::map::NodeState;
+use nodenomad_model::reports::state::{NodeCondition, ReplicaState};
+use nodenomad_model::schedule::placement::META_VOTERS_MAX;
+use nodenomad_model::schedule::voters;
 use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
 use nodenomad_net::wire::{MapReply, NodeEvidence, NodeStatus, ReplicaStatus, StatusReply};
+use serde::Serialize;
 
 use super::classes::{self, ClassView};
 use super::escape;
@@ -587,7 +586,7 @@ fn bound(internal: &[u8]) -> Option<(Option<String>, Option<String>)> {
     // User keys start where system keys end. In the notation for system keys, that is after all keys with the
     // prefix `_/`.
     let name: &[u8] = match internal {
-        start if start == Key::FIRST.as_bytes() => nodenomad_model::key::SYSTEM_PREFIX,
+        start if start == Key::FIRST.as_bytes() => nodenomad_model::data::key::SYSTEM_PREFIX,
         end => &end[1..],
     };
     Some(escape::text_or_b64(name))

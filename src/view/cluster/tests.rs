@@ -1,7 +1,8 @@
 //! Tests of the cluster's view models.
 
+use nodenomad_model::reports::state::{NodeCondition, ReplicaState};
+
 use super::*;
-use nodenomad_model::state::{NodeCondition, ReplicaState};
 
 fn record(shard: u64, start: &[u8], end: &[u8], nodes: &[u64]) -> ShardRecord {
     let replica = |(at, node): (usize, &u64)| ReplicaRecord {

@@ -6,10 +6,10 @@ use nodenomad_backup::log::segment::LogStore;
 use nodenomad_backup::log::write::LogWriter;
 use nodenomad_backup::restore::{RestoreOptions, RestoreOutcome};
 use nodenomad_client::Error;
-use nodenomad_model::access::Verb;
-use nodenomad_model::access::directory::password_id;
-use nodenomad_model::backup::INTERVAL_MAX_MS;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::access::directory::password_id;
+use nodenomad_model::metadata::backup::INTERVAL_MAX_MS;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{BackupSchedule, CredentialKind, CredentialRecord, RoleRecord, RuleRecord};
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::wire::access_request::Body;
@@ -26,8 +26,8 @@ const WITH_ALL: RestoreOptions = RestoreOptions {
     freeze: nodenomad_backup::restore::Freeze::IfEmpty,
     users: true,
     settings: true,
-    on_conflict: nodenomad_model::data_job::OnConflict::Unspecified,
-    changed_after: nodenomad_model::time::Timestamp::ZERO,
+    on_conflict: nodenomad_model::jobs::data_job::OnConflict::Unspecified,
+    changed_after: nodenomad_model::clock::time::Timestamp::ZERO,
 };
 
 /// Stores a credential directly, because a simulated cluster has no certificate authority and so issues none.

@@ -1,7 +1,7 @@
 //! The key selection and the conflict policies of a restore from a backup.
 
 use nodenomad_backup::restore::RestoreOptions;
-use nodenomad_model::data_job::{OnConflict, RestoreChoice, RestoreReport};
+use nodenomad_model::jobs::data_job::{OnConflict, RestoreChoice, RestoreReport};
 use nodenomad_simulation::resp::{RedisGateways, RespReply};
 
 use super::restores::Saved;

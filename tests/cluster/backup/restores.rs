@@ -5,9 +5,9 @@ use nodenomad_backup::export::{Export, ExportOptions, Import, ImportError, Impor
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::restore::{Freeze, RestoreOptions, RestoreOutcome, RestoreStep};
 use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
-use nodenomad_model::access::Verb;
-use nodenomad_model::data_job::{JobState, RESTORE_LEASE_MS};
 use nodenomad_model::id::ShardId;
+use nodenomad_model::jobs::data_job::{JobState, RESTORE_LEASE_MS};
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{CatalogRequest, MergeFunction};

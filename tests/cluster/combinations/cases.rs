@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::rc::Rc;
 
-use nodenomad_model::access::{Rule, Verb};
+use nodenomad_model::metadata::access::{Rule, Verb};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_simulation::{World, simulate_seed};

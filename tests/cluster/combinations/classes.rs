@@ -1,7 +1,7 @@
 //! Operations that change data classes.
 
-use nodenomad_model::access::Verb::{Config, Read, Write};
-use nodenomad_model::class::{Evict, Storage, Writes};
+use nodenomad_model::metadata::access::Verb::{Config, Read, Write};
+use nodenomad_model::metadata::class::{Evict, Storage, Writes};
 use nodenomad_net::wire::ClassChange;
 
 use super::kinds::{Kind, parse_class};

@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use nodenomad_client::schema::Migration;
 use nodenomad_graph::{Graph, GraphOptions};
-use nodenomad_model::access::Verb::{Config, Read, Write};
-use nodenomad_model::class::Evict;
+use nodenomad_model::metadata::access::Verb::{Config, Read, Write};
+use nodenomad_model::metadata::class::Evict;
 use nodenomad_sql::views::{View, ViewQuery};
 use serde_json::{Map, Value as Json, json};
 

@@ -7,7 +7,7 @@ use nodenomad_backup::export::{
     Export, ExportOptions, FormatError, Import, ImportError, ImportOptions, ImportReport,
 };
 use nodenomad_client::{Client, Error};
-use nodenomad_model::access::{Rule, Verb};
+use nodenomad_model::metadata::access::{Rule, Verb};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{MergeFunction, outbox_request};

@@ -1,10 +1,10 @@
 //! Data jobs. Each runs to its end, is undone after its end, and is cancelled after its first change. The last two must
 //! leave the whole state as it was.
 
-use nodenomad_model::access::Verb::Write;
-use nodenomad_model::data_job::wire::{ApplySchema, Migrate, Range, RestoreHistory};
-use nodenomad_model::data_job::{JobKind, JobOrder, JobRequest, OnConflict, RestoreChoice};
-use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_model::data::key::{Database, KeyRange};
+use nodenomad_model::jobs::data_job::wire::{ApplySchema, Migrate, Range, RestoreHistory};
+use nodenomad_model::jobs::data_job::{JobKind, JobOrder, JobRequest, OnConflict, RestoreChoice};
+use nodenomad_model::metadata::access::Verb::Write;
 
 use super::backups::{FROM_HISTORY, history_target};
 use super::definitions::{

@@ -1,7 +1,7 @@
 //! Operations that write or delete many keys.
 
-use nodenomad_model::access::Verb::Write;
-use nodenomad_model::class;
+use nodenomad_model::metadata::access::Verb::Write;
+use nodenomad_model::metadata::class;
 
 use super::cluster::{Cluster, write};
 use super::kinds::{Kind, edit};

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use nodenomad_model::class;
+use nodenomad_model::metadata::class;
 use serde_json::{Value as Json, json};
 
 /// One kind of state.

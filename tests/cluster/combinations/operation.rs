@@ -7,8 +7,8 @@ use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 use nodenomad_client::Client;
 use nodenomad_client::local_node::{Authorizer, Delegation};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::Database;
+use nodenomad_model::data::key::Database;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::wire::{Failure, FailureCode, admin_request, request, schema_request, view_request};
 
 use super::cluster::Cluster;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_client::ClusterMap;
-use nodenomad_model::access::Verb::Operate;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::access::Verb::Operate;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{Integrity, MigrationBegin, ShardMerge, ShardSplit};
 use tokio::time::sleep;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use nodenomad_model::class::{Class, Storage, Writes};
+use nodenomad_model::metadata::class::{Class, Storage, Writes};
 use serde_json::{Value as Json, json};
 
 /// An expiry time that the model computes can differ by this much, because an operation takes time. The fixture is

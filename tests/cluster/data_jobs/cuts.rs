@@ -3,7 +3,7 @@
 use nodenomad_admin::cuts;
 use nodenomad_backup::graphs::repair_graphs;
 use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_simulation::for_seeds;
 use nodenomad_view::cluster::problems::ProblemKind;
 use nodenomad_view::observation;

@@ -5,8 +5,8 @@
 
 use futures_util::future::join;
 use nodenomad_backup::row_writes::RowWrites;
-use nodenomad_model::fence::claim;
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::shard::fence::claim;
 use nodenomad_model::wire::{Owner, Transaction};
 use nodenomad_net::wire::{
     CommitRequest, FailureCode, Request, RequestContext, reply, request as client_request,

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use futures_util::future::join;
 use nodenomad_client::Error;
-use nodenomad_model::data_job::{JobState, RECORDS_PER_USER_MAX, UNDOABLE_PER_USER_MAX};
+use nodenomad_model::jobs::data_job::{JobState, RECORDS_PER_USER_MAX, UNDOABLE_PER_USER_MAX};
 use nodenomad_simulation::wire_client::{WireClient, decide, prepare};
 use nodenomad_simulation::{for_first, for_seeds};
 

@@ -3,9 +3,9 @@
 use nodenomad_admin::jobs::{self, JobOptions, Reversal};
 use nodenomad_admin::recovery;
 use nodenomad_client::Error;
-use nodenomad_model::data_job::{OnConflict, RestoreChoice};
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::data_job::{OnConflict, RestoreChoice};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, ShardMerge};
 use nodenomad_simulation::for_seeds;

@@ -2,7 +2,7 @@
 
 use futures_util::future::join;
 use nodenomad_client::schema::{Migration, Phase};
-use nodenomad_model::data_job::JobState;
+use nodenomad_model::jobs::data_job::JobState;
 use nodenomad_net::wire::{ShardSplit, admin_request};
 use nodenomad_simulation::indexes::{Comparison, compare_indexes};
 use nodenomad_simulation::{for_first, for_seeds};

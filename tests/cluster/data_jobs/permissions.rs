@@ -2,9 +2,9 @@
 
 use nodenomad_client::Error;
 use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
-use nodenomad_model::data_job::wire::RestoreHistory;
-use nodenomad_model::data_job::{JobClaim, JobState};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::jobs::data_job::wire::RestoreHistory;
+use nodenomad_model::jobs::data_job::{JobClaim, JobState};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_net::wire::{MetaGet, admin_request};
 use nodenomad_services::Services;
 use nodenomad_simulation::for_seeds;

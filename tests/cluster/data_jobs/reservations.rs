@@ -1,8 +1,8 @@
 //! Reservations, freezes and the claims of restores.
 
 use nodenomad_client::Error;
-use nodenomad_model::data_job::JobState;
-use nodenomad_model::data_job::wire::{ApplySchema, RestoreBackup, RestoreHistory};
+use nodenomad_model::jobs::data_job::JobState;
+use nodenomad_model::jobs::data_job::wire::{ApplySchema, RestoreBackup, RestoreHistory};
 use nodenomad_model::wire::Transaction;
 use nodenomad_net::wire::{CommitRequest, FailureCode, reply, request as client_request};
 use nodenomad_simulation::wire_client::{WireClient, put};

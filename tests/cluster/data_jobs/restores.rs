@@ -1,6 +1,6 @@
 //! What a restore from history and an undo must leave alone, and what they check first.
 
-use nodenomad_model::data_job::{OnConflict, RestoreChoice};
+use nodenomad_model::jobs::data_job::{OnConflict, RestoreChoice};
 use nodenomad_simulation::for_seeds;
 
 use super::undo::restore;

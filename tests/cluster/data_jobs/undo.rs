@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use nodenomad_client::{Error, PutOptions};
 use nodenomad_graph::{Graph, GraphOptions, Vertex};
-use nodenomad_model::backup::HELD_MAX_BYTES;
-use nodenomad_model::data_job::wire::{ApplySchema, RestoreHistory};
-use nodenomad_model::data_job::{JobState, OnConflict, RestoreChoice, RestoreReport};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::jobs::data_job::wire::{ApplySchema, RestoreHistory};
+use nodenomad_model::jobs::data_job::{JobState, OnConflict, RestoreChoice, RestoreReport};
+use nodenomad_model::metadata::backup::HELD_MAX_BYTES;
 use nodenomad_model::wire::{Resolve, step};
 use nodenomad_services::Services;
 use nodenomad_simulation::resharder::Resharder;

@@ -15,7 +15,7 @@ use futures_util::FutureExt;
 use nodenomad_client::Client;
 use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_net::identity::{Secrets, key_hash};
 use nodenomad_net::transport::{Peer, Transport};
 use nodenomad_node::formation::candidate::{self, CandidateDeps};

@@ -5,12 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_client::Client;
-use nodenomad_model::config::Settings;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::config::Settings;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, admin_request};
-use tokio::time::sleep;
-
 use nodenomad_simulation::{for_first, for_seeds};
+use tokio::time::sleep;
 
 use super::fleet::{A, B, C, D, FOUNDERS, Fleet, QUIET_TIME, name};
 

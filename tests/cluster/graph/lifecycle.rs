@@ -5,7 +5,7 @@ use nodenomad_client::schema::SchemaError;
 use nodenomad_client::{Client, Error, RangeQuery, Reason};
 use nodenomad_graph::cypher::Query;
 use nodenomad_graph::{Edge, Filter, Graph, GraphError, GraphOptions, Properties, Vertex};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::wire::Owner;
 use nodenomad_simulation::for_seeds;
 use serde_json::json;

@@ -14,10 +14,10 @@ use nodenomad_graph::{
     CHUNK_ELEMENTS, CHUNKS_IN_FLIGHT, Deletion, Direction, Edge, EdgeSelection, Graph, GraphError,
     GraphSnapshot, Vertex,
 };
-use nodenomad_model::data_job::JobOrder;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::data_job::JobOrder;
 use nodenomad_model::wire::{Identity, Owner, Prepare, Resolve, Transaction, outcome, step};
 use nodenomad_net::wire::ShardSplit;
 use nodenomad_net::wire::admin_request::Body;

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
-use serde_json::json;
-use tokio::time::sleep;
-
 use nodenomad_client::{Client, RangeQuery};
 use nodenomad_graph::cypher::Query;
 use nodenomad_graph::{
     Budget, Deletion, Direction, Edge, EdgeId, EdgeSelection, Graph, GraphError, Properties, Vertex,
 };
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use serde_json::json;
+use tokio::time::sleep;
 
 /// The vertices `v0`, `v1` and so on, each with an edge to `hub`.
 pub struct Star {

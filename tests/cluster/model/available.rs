@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nodenomad_model::class::Writes;
+use nodenomad_model::metadata::class::Writes;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{AcceptRequest, AcceptState, AvailableWrite, Elements};

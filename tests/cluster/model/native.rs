@@ -7,8 +7,8 @@ use futures_util::{StreamExt, TryStreamExt};
 use nodenomad_client::{
     BatchOperation, Cas, Cause, Error, Expected, PutOptions, RangeQuery, ReadOptions, Row, Txn, Value, Watch,
 };
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use tokio::time::timeout;
 
 use super::reference::Entry;

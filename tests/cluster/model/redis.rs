@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_simulation::resp::{RespConnection, RespReply, split_args};
 
 use super::reference::{Content, Entry};

@@ -1,7 +1,7 @@
 //! Late writes that meet other writes, other types, revoked users and wrong clocks.
 
 use nodenomad_model::id::ShardId;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{AccessRecord, UserRecord};
 use nodenomad_net::fault::Knob;
 use nodenomad_net::wire::DeadLetterReason::*;

@@ -1,8 +1,8 @@
 //! Exactly-once delivery in order, despite lost responses, second copies, resharding, restores and lost disks.
 
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
+use nodenomad_model::data::key::Database;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Database;
 use nodenomad_net::wire::admin_request::Body as Admin;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, ShardMerge, ShardSplit};
 use nodenomad_outbox::lane_file;

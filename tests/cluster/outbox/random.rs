@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use nodenomad_client::ErrorOutcome;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_outbox::lane_file;
 use nodenomad_store::ScanOptions;
 

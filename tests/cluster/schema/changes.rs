@@ -7,7 +7,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::join;
 use nodenomad_client::schema::{ApplyOptions, Migration, Phase, SchemaError};
 use nodenomad_client::{Client, PutOptions, RangeQuery};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_net::fault::{Armed, Knob, Point, arm};
 use nodenomad_net::wire::ClassChange;
 use nodenomad_net::wire::admin_request::Body;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use nodenomad_client::Client;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Delete, Operation, Prepare, Transaction, Write, operation, step};
 use nodenomad_net::fault::{Armed, Bug, arm};
 use nodenomad_net::wire::{CommitRequest, FailureCode, WriteRequest, reply, request};

@@ -4,7 +4,7 @@ use futures_util::TryStreamExt;
 use nodenomad_client::schema::{MigrateOptions, Migration, Phase, SchemaError};
 use nodenomad_client::{Client, Effects, Error, RangeQuery};
 use nodenomad_graph::{Graph, GraphOptions, Vertex};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_net::fault::{Armed, Knob, arm};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{SchemaApply, SchemaRequest, schema_request};

@@ -9,8 +9,8 @@ use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob, RestoreOptions};
 use nodenomad_client::RangeQuery;
-use nodenomad_model::data_job::wire::Range;
-use nodenomad_model::data_job::{JobRequest, OnConflict, RestoreReport};
+use nodenomad_model::jobs::data_job::wire::Range;
+use nodenomad_model::jobs::data_job::{JobRequest, OnConflict, RestoreReport};
 use nodenomad_net::wire::backup_request;
 use nodenomad_simulation::resp::{RedisGateways, RespReply};
 

@@ -9,8 +9,8 @@ use nodenomad_client::{
     BranchOperation, BranchResult, Branches, Cause, Change, ChangeKind, Client, Expected, RangeQuery,
     ReadOptions, Value,
 };
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::wire::Refusal;
 
 use super::Outcome;

@@ -1,8 +1,9 @@
 //! Large values and messages, names that no key can have, and the replies that tools parse.
 
+use nodenomad_model::data::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+
 use super::*;
 use crate::support::commands::{eventually, succeeds};
-use nodenomad_model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 
 const OK: &str = r"+OK\r\n";
 

@@ -1,7 +1,7 @@
 //! Runs NodeNomad's collection commands on in-memory keys, which are loaded only on demand.
 
 use bytes::{Bytes, BytesMut};
-use nodenomad_model::collection::Sizes;
+use nodenomad_model::data::collection::Sizes;
 use nodenomad_redis::collections::view::{AttemptError, MemoryView};
 use nodenomad_redis::collections::{self, CommandContext};
 use nodenomad_resp::reply::{Protocol, Reply};

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use futures_util::TryStreamExt;
+use nodenomad_client::RangeQuery;
+use nodenomad_model::data::collection::rng::Rng;
+use nodenomad_model::data::key::{Key, KeyRange};
 
 use super::server::RespServer;
 use super::value::Value;
 use crate::support::commands::eventually;
 use crate::support::{Cluster, free_port};
-use nodenomad_client::RangeQuery;
-use nodenomad_model::collection::rng::Rng;
-use nodenomad_model::key::{Key, KeyRange};
 
 /// A node with three shards and the smallest memory limit, which leaves 72 MiB for the execution of commands.
 fn start() -> (Cluster, RespServer) {

@@ -16,12 +16,13 @@ mod field_expiry;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::{Cluster, free_port};
 use in_memory::InMemory;
-use nodenomad_model::collection::rng::Rng;
+use nodenomad_model::data::collection::rng::Rng;
 use nodenomad_redis::collections::{TABLE, hash_expiry};
 use server::RespServer;
 use value::Value;
+
+use crate::support::{Cluster, free_port};
 
 /// The number of commands per seed.
 const STEPS: usize = 600;

@@ -1,7 +1,7 @@
 //! Generates random collection commands, which may be invalid. The commands use few keys, so that they
 //! interact.
 
-use nodenomad_model::collection::rng::Rng;
+use nodenomad_model::data::collection::rng::Rng;
 
 use super::value::Value;
 

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, Error, RangeQuery, ReadOptions, Row};
-use nodenomad_model::data_job::wire::{Migrate, Range, Undo};
-use nodenomad_model::data_job::{JobKind, JobOrder, JobRequest, JobState};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::data_job::wire::{Migrate, Range, Undo};
+use nodenomad_model::jobs::data_job::{JobKind, JobOrder, JobRequest, JobState};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::Integrity;
 use nodenomad_sql::views::{View, ViewQuery};

@@ -2,9 +2,9 @@
 
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, StoredRow};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_sql::views::View;
 use tokio::time::timeout;
 

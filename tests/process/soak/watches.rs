@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use nodenomad_client::{ChangeKind, ChangeSet, Client, Error, Watch};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{STUCK_TIMEOUT, spawn_thread};

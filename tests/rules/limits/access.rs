@@ -1,6 +1,6 @@
 //! Limits on users, roles, credentials and the audit log.
 
-use nodenomad_model::access;
+use nodenomad_model::metadata::access;
 use nodenomad_net::identity;
 use nodenomad_node::meta::controller::{credentials, logins};
 use nodenomad_node::meta::token_use;

@@ -1,7 +1,8 @@
 //! Limits on backups, restores and history.
 
 use nodenomad_backup::{create, export, history_restore, location};
-use nodenomad_model::{backup, retention};
+use nodenomad_model::metadata::backup;
+use nodenomad_model::shard::retention;
 use nodenomad_node::meta::controller::backups;
 use nodenomad_store as store;
 

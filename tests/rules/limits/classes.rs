@@ -1,6 +1,6 @@
 //! Limits of data classes.
 
-use nodenomad_model::class;
+use nodenomad_model::metadata::class;
 use nodenomad_node::class_activity;
 
 use super::{NO_TEST, Row, bytes};

@@ -4,7 +4,7 @@ use nodenomad_client::{TRIES_MAX, TRIES_WITHIN, private_file};
 use nodenomad_cmd::cluster::context_file;
 use nodenomad_cmd::input::{cells, detect, lines, secret_input, unlock_keys};
 use nodenomad_cmd::{backup, bench, console, txn, up};
-use nodenomad_model::script;
+use nodenomad_model::requests::script;
 
 use super::{NO_TEST, Row, bytes, duration};
 

@@ -1,9 +1,9 @@
 //! Limits on keys, values, requests and transactions.
 
-use nodenomad_model::evaluate::OPERATIONS_MAX;
-use nodenomad_model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
-use nodenomad_model::time::CLOCK_BOUND_MS;
-use nodenomad_model::{dedup, txn};
+use nodenomad_model::clock::time::CLOCK_BOUND_MS;
+use nodenomad_model::data::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+use nodenomad_model::shard::evaluate::OPERATIONS_MAX;
+use nodenomad_model::shard::{dedup, txn};
 use nodenomad_node::serve;
 
 use super::{NO_TEST, Row, bytes, ms, private_constant};

@@ -1,6 +1,7 @@
 //! Limits on the history of load, events, settings and backup runs.
 
-use nodenomad_model::{backup_runs, load_history, setting_history, timeline};
+use nodenomad_model::metadata::{backup_runs, setting_history};
+use nodenomad_model::reports::{load_history, timeline};
 use nodenomad_node::history::{READERS_MAX, files, recorder};
 
 use super::{NO_TEST, Row, bytes, ms};

@@ -1,10 +1,10 @@
 //! Limits on data jobs and their undo.
 
-use nodenomad_model::backup::{HELD_MAX_BYTES, HELD_MAX_TIMES};
-use nodenomad_model::data_job::{
+use nodenomad_model::jobs::data_job::{
     JOBS_MAX, KEPT_EXAMPLES_MAX, RECORDS_PER_USER_MAX, RESTORE_LEASE_MS, UNDOABLE_PER_USER_MAX,
     UNFINISHED_MAX,
 };
+use nodenomad_model::metadata::backup::{HELD_MAX_BYTES, HELD_MAX_TIMES};
 use nodenomad_node::meta::controller::data_job_plans::JOB_REQUEST_MAX_BYTES;
 use nodenomad_operator::KEPT_KEYS_MAX;
 

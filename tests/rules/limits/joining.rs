@@ -2,11 +2,11 @@
 
 use nodenomad_cmd::serve::options::ZONE_MAX_BYTES;
 use nodenomad_cmd::serve::peer_command;
-use nodenomad_model::formation::decision::FOUNDERS_MAX;
-use nodenomad_model::formation::secret::REVOKED_MAX;
-use nodenomad_model::label::LABELS_MAX;
-use nodenomad_model::map::WEIGHT_MAX;
-use nodenomad_model::token;
+use nodenomad_model::metadata::label::LABELS_MAX;
+use nodenomad_model::metadata::map::WEIGHT_MAX;
+use nodenomad_model::metadata::token;
+use nodenomad_model::schedule::formation::decision::FOUNDERS_MAX;
+use nodenomad_model::schedule::formation::secret::REVOKED_MAX;
 use nodenomad_net::identity;
 use nodenomad_node::meta::controller::tokens;
 use nodenomad_node::meta::join;

@@ -1,6 +1,6 @@
 //! Limits on locks and registrations.
 
-use nodenomad_model::lock::{
+use nodenomad_model::requests::lock::{
     CONTENDERS_MAX, HOLDER_MAX_BYTES, NAME_MAX_BYTES, PROCLAIMED_MAX_BYTES, SHORT_NAME_MAX_BYTES, TTL_MAX,
     TTL_MIN,
 };

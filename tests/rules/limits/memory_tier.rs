@@ -1,8 +1,8 @@
 //! Limits of the memory tier.
 
 use nodenomad_memory_table::{BACKLOG_MAX_BYTES, RESULTS_MAX};
-use nodenomad_model::dedup::CLIENTS_MAX;
 use nodenomad_model::memory::Budgets;
+use nodenomad_model::shard::dedup::CLIENTS_MAX;
 use nodenomad_replication::replica::TABLE_COPY_TIME;
 
 use super::{Row, bytes, duration};

@@ -1,7 +1,7 @@
 //! Limits on migrations and plans.
 
-use nodenomad_model::job::{migration, plan};
-use nodenomad_model::placement;
+use nodenomad_model::jobs::job::{migration, plan};
+use nodenomad_model::schedule::placement;
 
 use super::{NO_TEST, Row};
 

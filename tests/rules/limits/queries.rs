@@ -2,7 +2,7 @@
 
 use nodenomad_api::data::query::QUERY_MEMORY_MAX_BYTES;
 use nodenomad_http::rest::QUERY_RESULT_MAX_BYTES;
-use nodenomad_model::materialized::{VIEW_ROWS_MAX, VIEWS_MAX};
+use nodenomad_model::data::materialized::{VIEW_ROWS_MAX, VIEWS_MAX};
 use nodenomad_query::{NESTING_MAX, OPERANDS_MAX_BYTES, TEXT_MAX_BYTES, WORK_MAX_BYTES, json};
 use nodenomad_sql::{Budget, COLUMNS_MAX, INDEX_ENTRIES_MAX};
 

@@ -176,7 +176,7 @@ pub fn rows() -> Vec<Row> {
         ),
         (
             "absent keys that a command, script or `MULTI` block reads in addition to the keys per transaction",
-            nodenomad_model::txn::ABSENT_KEYS_MAX.to_string(),
+            nodenomad_model::shard::txn::ABSENT_KEYS_MAX.to_string(),
             "further ones count as keys",
             "client::txn::draft::absent_keys_have_their_own_limit",
         ),

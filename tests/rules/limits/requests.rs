@@ -1,7 +1,7 @@
 //! Limits of admission control and of a node's diagnostics.
 
 use nodenomad_machine::profiler;
-use nodenomad_model::admission::{
+use nodenomad_model::requests::admission::{
     CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_RESERVE, LIGHT_WAITING_MAX, WAITING_MAX,
 };
 use nodenomad_node::{serve, slow_log};

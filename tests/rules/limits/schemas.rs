@@ -5,9 +5,8 @@ use nodenomad_client::schema::{
     INDEXES_MAX, PATTERNS_SIZE_MAX, SCHEMAS_MAX, TEXT_MAX_BYTES, VALIDATION_DEPTH_MAX, VALIDATION_STEPS_MAX,
     VERSIONS_KEPT,
 };
-use nodenomad_model::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
+use nodenomad_model::shard::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
 use nodenomad_node::txn::INDEX_CHANGES_MAX;
-
 use nodenomad_operator::SCHEMA_JOBS_MAX;
 use nodenomad_query::pattern;
 

@@ -1,9 +1,9 @@
 //! Limits on the number and size of shards, and on merges.
 
-use nodenomad_model::capacity;
-use nodenomad_model::job::merge;
-use nodenomad_model::recovery;
-use nodenomad_model::sizing;
+use nodenomad_model::jobs::job::merge;
+use nodenomad_model::jobs::recovery;
+use nodenomad_model::reports::capacity;
+use nodenomad_model::schedule::sizing;
 use nodenomad_node::request_origins;
 use nodenomad_replication::raft::snapshot;
 use nodenomad_replication::shards;

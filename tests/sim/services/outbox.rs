@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use nodenomad_client::ErrorOutcome;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{AcceptRequest, AcceptState, AvailableWrite, Elements, OutboxStatus};

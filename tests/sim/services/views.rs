@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use nodenomad_client::Client;
 use nodenomad_gateway::local_client;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::wire::Owner;
 use nodenomad_simulation::indexes::Comparison;
 use nodenomad_sql::QueryError;

@@ -12,16 +12,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use prost::Message;
-
-use super::network::{FakeNetwork, address};
-use crate::{Client, Options};
-use nodenomad_model::evaluate::{RULES, Rows, ShardState};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::shard::evaluate::{RULES, Rows, ShardState};
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::{self, Outcome, outcome};
 use nodenomad_net::exec::Exec;
@@ -30,6 +25,11 @@ use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{FrameStream, Service};
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{self as net, FailureCode, Reply, Request, reply, request};
+use parking_lot::Mutex;
+use prost::Message;
+
+use super::network::{FakeNetwork, address};
+use crate::{Client, Options};
 
 pub const NODES: u64 = 3;
 
@@ -253,7 +253,7 @@ impl FakeCluster {
         state.stamp += 1;
         let forgotten = Timestamp(state.stamp);
         for shard in state.shards.values_mut() {
-            shard.state.repeats = nodenomad_model::dedup::DedupTable::from_wire(Vec::new(), forgotten);
+            shard.state.repeats = nodenomad_model::shard::dedup::DedupTable::from_wire(Vec::new(), forgotten);
         }
     }
 }

@@ -7,6 +7,9 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_graph::{Element, Properties, parse_json};
+use nodenomad_model::requests::text::BOM;
+use nodenomad_view::escape;
 use quick_xml::XmlVersion;
 use quick_xml::errors::{Error as XmlError, SyntaxError};
 use quick_xml::escape::resolve_predefined_entity;
@@ -19,9 +22,6 @@ use super::property::{PROPERTY_NAMES_MAX, PropertyType};
 use super::record::{Context, Record, UNDIRECTED, ambiguous, insert};
 use crate::input::lines::{LINE_MAX_BYTES, Lines};
 use crate::output::failure::Failure;
-use nodenomad_graph::{Element, Properties, parse_json};
-use nodenomad_model::text::BOM;
-use nodenomad_view::escape;
 
 /// An export of release 0.3.0 declares each property name with up to five types.
 const KEYS_MAX: usize = 5 * PROPERTY_NAMES_MAX + 2;

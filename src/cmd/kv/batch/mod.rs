@@ -17,6 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use nodenomad_client::{BatchOperation, Cause, Client, Error};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::wording::counted;
+use nodenomad_view::batch::change::Change;
 use serde::Serialize;
 use tokio::io::AsyncBufRead;
 use tokio::sync::OnceCell;
@@ -33,11 +37,6 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use nodenomad_client::{BatchOperation, Cause, Client, Error};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wording::counted;
-use nodenomad_view::batch::change::Change;
-
 use input::{Input, TableOptions};
 pub(crate) use record::parse;
 use writer::{BatchWriter, GroupResult};

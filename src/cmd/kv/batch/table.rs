@@ -3,6 +3,10 @@
 //! The header names the columns and reveals the delimiter. A row that does not fit the header is an error, because an
 //! unquoted delimiter would otherwise truncate a value silently.
 
+use nodenomad_model::requests::text;
+use nodenomad_model::wording::counted;
+use nodenomad_view::batch::change::{Change, Field, InvalidRecord, Record};
+use nodenomad_view::escape;
 use tokio::io::AsyncBufRead;
 
 use super::record;
@@ -11,10 +15,6 @@ use crate::input::json_values::ValuePosition;
 use crate::input::lines::Lines;
 use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
-use nodenomad_model::text;
-use nodenomad_model::wording::counted;
-use nodenomad_view::batch::change::{Change, Field, InvalidRecord, Record};
-use nodenomad_view::escape;
 
 /// The columns of a table and how its cells are written.
 pub struct Layout {

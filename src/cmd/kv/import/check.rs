@@ -2,6 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_client::schema::{Schema, StoredSchema, Violation};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::wording::counted;
+
 use super::records::{Input, Row};
 use super::table::shown;
 use crate::input::duplicates::{Duplicates, MEMORY_BYTES};
@@ -9,9 +13,6 @@ use crate::input::json_values::ValuePosition;
 use crate::input::spool::temporary_failure;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
-use nodenomad_client::schema::{Schema, StoredSchema, Violation};
-use nodenomad_model::key::Key;
-use nodenomad_model::wording::counted;
 
 /// The most lines that an error lists.
 const PROBLEMS_SHOWN_MAX: usize = 10;

@@ -8,6 +8,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::schema::StoredSchema;
+use nodenomad_client::{Cas, Client, Error, Expected, FoundRow, PutOptions, RangeQuery, ReadOptions};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::wording::counted;
+use nodenomad_query::json::for_each_field;
 
 use super::check::{Problems, unique_entries};
 use super::column::Column;
@@ -17,11 +22,6 @@ use super::table::shown;
 use crate::input::json_values::ValuePosition;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::ui::Ui;
-use nodenomad_client::schema::StoredSchema;
-use nodenomad_client::{Cas, Client, Error, Expected, FoundRow, PutOptions, RangeQuery, ReadOptions};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::wording::counted;
-use nodenomad_query::json::for_each_field;
 
 /// The number of keys in one lookup, and of the rows that supply the types.
 const BATCH_ROWS: usize = 1000;

@@ -21,6 +21,15 @@ mod existing;
 
 use std::path::PathBuf;
 
+use nodenomad_client::schema::{Shape, StoredSchema};
+use nodenomad_client::{BatchOperation, Client};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::shard::fence::prefixes_overlap;
+use nodenomad_model::wire::Owner;
+use nodenomad_model::wording::counted;
+use nodenomad_view::batch::change::Change;
+use nodenomad_view::escape;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -35,16 +44,6 @@ use crate::output::format;
 use crate::output::interruption::InterruptionNotice;
 use crate::output::table::render;
 use crate::output::ui::Ui;
-use nodenomad_client::schema::{Shape, StoredSchema};
-use nodenomad_client::{BatchOperation, Client};
-use nodenomad_model::access::Verb;
-use nodenomad_model::fence::prefixes_overlap;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::wire::Owner;
-use nodenomad_model::wording::counted;
-use nodenomad_view::batch::change::Change;
-use nodenomad_view::escape;
-
 use column::Column;
 use options::ImportOptions;
 use records::{Input, Row};

@@ -1,6 +1,8 @@
 //! Turns the records of a table or of JSON into keys and values. The input can be read any number of times.
 
 use bytes::Bytes;
+use nodenomad_client::schema::Shape;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 use tokio::task::coop::consume_budget;
 
 use super::column::Column;
@@ -18,8 +20,6 @@ use crate::output::format::validate_user_key;
 use crate::output::json_text::compact;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::{Ui, json};
-use nodenomad_client::schema::Shape;
-use nodenomad_model::key::VALUE_MAX_BYTES;
 
 /// A file whose column types are known.
 pub struct Input<'o> {

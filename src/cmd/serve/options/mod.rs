@@ -11,6 +11,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
+use nodenomad_http::HttpOptions;
+use nodenomad_model::memory::LIMIT_MIN_BYTES;
+use nodenomad_model::metadata::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
+use nodenomad_model::metadata::{label, locality};
 use serde::Deserialize;
 
 use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
@@ -20,11 +24,6 @@ use crate::output::failure::Failure;
 use crate::output::log::LogFormat;
 use crate::serve::peers::{LAN, PeerConfig, as_command, find_command, split_peers};
 use crate::serve::settings_file;
-use nodenomad_http::HttpOptions;
-use nodenomad_model::label;
-use nodenomad_model::locality;
-use nodenomad_model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
-use nodenomad_model::memory::LIMIT_MIN_BYTES;
 
 /// The default for `--listen`.
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7300);

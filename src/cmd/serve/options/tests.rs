@@ -113,7 +113,7 @@ fn peers_can_be_a_command() {
 
 #[test]
 fn list_of_founders_is_bounded() {
-    use nodenomad_model::formation::decision::FOUNDERS_MAX;
+    use nodenomad_model::schedule::formation::decision::FOUNDERS_MAX;
     let with = |count: usize| {
         let names: Vec<String> = (0..count).map(|n| format!("n{n}:1")).collect();
         resolve(&format!("--data /d --secret-file /s --peers {}", names.join(",")), "")

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_model::requests::stages::ENTRY_STAGES;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::SlowRequest;
+
 use super::messages::{
     KeyValue, Link, SPAN_KIND_INTERNAL, SPAN_KIND_SERVER, STATUS_CODE_ERROR, Span, Status,
 };
-use nodenomad_model::stages::ENTRY_STAGES;
-use nodenomad_net::rng::Rng;
-use nodenomad_net::wire::SlowRequest;
 
 /// A shard and an index in its log.
 type EntryId = (u64, u64);

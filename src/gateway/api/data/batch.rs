@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::schema::{Schema, Schemas};
+use nodenomad_client::{BatchOperation, BatchState, Cause, Error, ReadOptions};
+use nodenomad_model::data::key::{Key, VALUE_MAX_BYTES};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::reason::Reason;
+use nodenomad_model::wire::{Delete, Operation, Put, operation};
+use nodenomad_net::wire::FailureCode;
 
 use super::{convert, write};
 use crate::call::Call;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, operation::Kind};
-use nodenomad_client::schema::{Schema, Schemas};
-use nodenomad_client::{BatchOperation, BatchState, Cause, Error, ReadOptions};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
-use nodenomad_model::reason::Reason;
-use nodenomad_model::wire::{Delete, Operation, Put, operation};
-use nodenomad_net::wire::FailureCode;
 
 /// The maximum number of operations in a gRPC batch. REST sends available writes in groups of this size.
 pub const BATCH_OPERATIONS_MAX: usize = 4096;

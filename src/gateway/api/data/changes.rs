@@ -1,6 +1,10 @@
 //! Change streams in the form that both APIs send.
 
 use futures_util::stream::{self, StreamExt};
+use nodenomad_client::{Change, ChangeKind};
+use nodenomad_gateway::changes::{ChangeStream, StreamEvent};
+use nodenomad_model::clock::time::{CLOCK_BOUND_MS, Timestamp};
+use nodenomad_view::watch::missing_history;
 
 use super::convert;
 use crate::call::Call;
@@ -8,10 +12,6 @@ use crate::grpc::Messages;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
-use nodenomad_client::{Change, ChangeKind};
-use nodenomad_gateway::changes::{ChangeStream, StreamEvent};
-use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
-use nodenomad_view::watch::missing_history;
 
 const CANNOT_WATCH: &str = "cannot watch the keys";
 

@@ -5,6 +5,16 @@
 //! needs a quorum, so with `writes=available` it is sent to the outbox once, and a retry is refused.
 
 use bytes::Bytes;
+use nodenomad_client::types::ReadSource;
+use nodenomad_client::{Client, Error, FoundRow, WriteState};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::elements::{Element, PageBounds, Selection};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::shard::tier::unsupported;
+use nodenomad_net::wire::available_write::Change;
+use nodenomad_net::wire::{self, AcceptResult, AvailableWrite, DeadLetterReason, FieldIncrement};
+use nodenomad_view::browse::content::{self, Found};
 use parking_lot::Mutex;
 
 use super::idempotent::collection::{CANNOT_UPDATE, UpdateIdentity};
@@ -13,16 +23,6 @@ use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, CollectionOperation as Operation, CollectionType};
-use nodenomad_client::types::ReadSource;
-use nodenomad_client::{Client, Error, FoundRow, WriteState};
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::elements::{Element, PageBounds, Selection};
-use nodenomad_model::key::Key;
-use nodenomad_model::tier::unsupported;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::available_write::Change;
-use nodenomad_net::wire::{self, AcceptResult, AvailableWrite, DeadLetterReason, FieldIncrement};
-use nodenomad_view::browse::content::{self, Found};
 
 /// The maximum number of elements in one page.
 pub const PAGE_ELEMENTS_MAX: u64 = 1000;

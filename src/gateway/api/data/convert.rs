@@ -1,14 +1,14 @@
 //! Validation of the public messages, and their conversion to the internal ones.
 
 use bytes::Bytes;
+use nodenomad_client::{FoundRow, Value};
+use nodenomad_model::data::key::{KEY_MAX_BYTES, Key, KeyError, KeyRange, VALUE_MAX_BYTES};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::reason::Reason;
+use nodenomad_model::wire::{self, operation::Change};
 
 use crate::problem::{Code, Problem};
 use crate::proto::{self, condition::Test, operation::Kind};
-use nodenomad_client::{FoundRow, Value};
-use nodenomad_model::key::{KEY_MAX_BYTES, Key, KeyError, KeyRange, VALUE_MAX_BYTES};
-use nodenomad_model::reason::Reason;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::{self, operation::Change};
 
 /// Converts the name of a user key.
 pub fn key(name: &[u8]) -> Result<Key, Problem> {
@@ -134,7 +134,7 @@ mod tests {
         let select = |prefix: &'static str, start: &'static str, end: &'static str| {
             range(Some(&proto::KeyRange { prefix: prefix.into(), start: start.into(), end: end.into() }))
         };
-        let database = nodenomad_model::key::Database::default().range();
+        let database = nodenomad_model::data::key::Database::default().range();
         for selected in
             [select("", "", ""), select("a", "", ""), select("", "_/a", ""), select("", "", "_/b")]
         {

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use nodenomad_client::{AcquireStep, Contender, LockGrant, RegisteredKey, StepOutcome, StoredLock};
+use nodenomad_model::requests::lock::SHORT_NAME_MAX_BYTES;
 
 use super::{changes, convert};
 use crate::call::Call;
 use crate::grpc::Messages;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
-use nodenomad_client::{AcquireStep, Contender, LockGrant, RegisteredKey, StepOutcome, StoredLock};
-use nodenomad_model::lock::SHORT_NAME_MAX_BYTES;
 
 const CANNOT_READ: &str = "cannot read the lock";
 /// The maximum number of changes to a lock that one read of its holder covers.

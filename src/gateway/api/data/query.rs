@@ -1,11 +1,12 @@
 //! SQL queries for both APIs. The gateway is the query's client: it merges and sorts, within the memory of the call.
 
+use nodenomad_client::ReadOptions;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QueryStats, Rows, Value, json_row};
+
 use crate::call::Call;
 use crate::problem::{Code, Problem};
 use crate::proto;
-use nodenomad_client::ReadOptions;
-use nodenomad_model::time::Timestamp;
-use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QueryStats, Rows, Value, json_row};
 
 pub use nodenomad_sql::Warning;
 

@@ -4,6 +4,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use nodenomad_client::{Cause, Client, Consistency, Error, FoundRow, ReadOptions};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange, VALUE_MAX_BYTES};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::Reads;
+use nodenomad_net::wire::FailureCode;
 use parking_lot::Mutex;
 
 use super::convert;
@@ -11,13 +18,6 @@ use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
-use nodenomad_client::{Cause, Client, Consistency, Error, FoundRow, ReadOptions};
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::Reads;
-use nodenomad_model::key::{Key, KeyRange, VALUE_MAX_BYTES};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::FailureCode;
 pub use nodenomad_view::browse::page::{Folders, PAGE_MAX_BYTES};
 use nodenomad_view::browse::page::{PageQuery, Projection};
 

@@ -7,13 +7,6 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use tokio::time::{Instant, sleep};
-
-use super::{convert, read};
-use crate::call::Call;
-use crate::json::memory_for;
-use crate::problem::{Code, OrProblem, Problem};
-use crate::proto::{self, expire_request, operation::Kind, read::What};
 use nodenomad_client::forward::{Committed, WriteOutcome};
 use nodenomad_client::local_node::CallerWriteId;
 use nodenomad_client::{
@@ -21,16 +14,23 @@ use nodenomad_client::{
     TRANSACTION_KEYS_MAX, TRIES_MAX, Value,
 };
 use nodenomad_gateway::RequiredPermission;
-use nodenomad_model::access::Verb;
-use nodenomad_model::collection;
-use nodenomad_model::dedup::WINDOW_MAX;
-use nodenomad_model::key::Key;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::{ACCEPTED, Reason};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::span_of;
+use nodenomad_model::shard::dedup::WINDOW_MAX;
+use nodenomad_model::shard::txn::span_of;
 use nodenomad_model::wire::{self, ReadSetEntry, read_set_entry};
 use nodenomad_net::backoff::Backoff;
+use tokio::time::{Instant, sleep};
+
+use super::{convert, read};
+use crate::call::Call;
+use crate::json::memory_for;
+use crate::problem::{Code, OrProblem, Problem};
+use crate::proto::{self, expire_request, operation::Kind, read::What};
 
 /// How many keys of a read set are read again at a time.
 const READ_SET_CHUNK: usize = 256;

@@ -2,17 +2,17 @@
 
 use axum::extract::Request;
 use axum::http::StatusCode;
+use nodenomad_api::data::batch::{BATCH_OPERATIONS_MAX, CANNOT_WRITE_BATCH, Validator};
+use nodenomad_api::extract::{NoParameters, read_body};
+use nodenomad_api::{Call, Json, Problem, Query};
+use nodenomad_client::{BatchOperation, BatchState, Cause, Effects, Error};
+use nodenomad_model::requests::text;
+use nodenomad_view::batch::json;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::kv::BODY_MAX_BYTES;
-use nodenomad_api::data::batch::{BATCH_OPERATIONS_MAX, CANNOT_WRITE_BATCH, Validator};
-use nodenomad_api::extract::{NoParameters, read_body};
-use nodenomad_api::{Call, Json, Problem, Query};
-use nodenomad_client::{BatchOperation, BatchState, Cause, Effects, Error};
-use nodenomad_model::text;
-use nodenomad_view::batch::json;
 
 #[derive(Serialize, ToSchema)]
 pub struct BatchResult {

@@ -8,13 +8,6 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-
-use super::collections::{CollectionElement, Continuation, KeyType};
-use super::headers;
-use super::range::{Folder, LIMIT_DEFAULT, invalid_page};
-use super::row::{Entry, with_fresh_timestamp};
 use nodenomad_api::data::collections;
 use nodenomad_api::data::convert;
 use nodenomad_api::data::read::{Folders, Page, Scan};
@@ -22,14 +15,21 @@ use nodenomad_api::extract::NoParameters;
 use nodenomad_api::json::{Base64, Text, either, memory_for, required};
 use nodenomad_api::{Call, Code, Json, OrProblem, Problem, Query, Ts};
 use nodenomad_client::{FoundRow, Value};
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::Class;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::elements::Elements;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::elements::Elements;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::Class;
 use nodenomad_view::browse::content::{self, Found, preview};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::collections::{CollectionElement, Continuation, KeyType};
+use super::headers;
+use super::range::{Folder, LIMIT_DEFAULT, invalid_page};
+use super::row::{Entry, with_fresh_timestamp};
 
 /// How long the list of databases waits for a shard.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,6 +6,13 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use nodenomad_api::data::{collections, convert};
+use nodenomad_api::extract::{NoParameters, parse_json, read_body};
+use nodenomad_api::json::{Base64, Text, either, integer, required, text_or_base64};
+use nodenomad_api::{Call, Json, Problem, Query, Ts, proto};
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::elements::{Element, Selection};
+use nodenomad_model::data::key::KeyRange;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -14,13 +21,6 @@ use super::kv::{AcceptedResult, BODY_MAX_BYTES};
 use super::range::{LIMIT_DEFAULT, invalid_page};
 use super::row::with_fresh_timestamp;
 use super::txn::bounded;
-use nodenomad_api::data::{collections, convert};
-use nodenomad_api::extract::{NoParameters, parse_json, read_body};
-use nodenomad_api::json::{Base64, Text, either, integer, required, text_or_base64};
-use nodenomad_api::{Call, Json, Problem, Query, Ts, proto};
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::elements::{Element, Selection};
-use nodenomad_model::key::KeyRange;
 
 /// What a key holds. A Redis hash is a `map`. `unknown` is a collection that a later release has written.
 #[derive(Clone, Copy, Serialize, ToSchema)]

@@ -6,15 +6,15 @@
 use axum::http::HeaderMap;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use futures_util::TryStreamExt;
-
-use super::headers::IDEMPOTENCY_KEY;
 use nodenomad_api::data::write::{self, Written};
 use nodenomad_api::data::{convert, idempotent, read};
 use nodenomad_api::etag::{self, NO_VERSION};
 use nodenomad_api::proto::{Condition, Operation, condition::Test};
 use nodenomad_api::{Call, Code, OrProblem, Problem};
 use nodenomad_client::{RangeQuery, ReadOptions};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+
+use super::headers::IDEMPOTENCY_KEY;
 
 /// Applies an operation under the condition and the idempotency key in `headers`. See [`write::write_expiring`].
 pub async fn apply(

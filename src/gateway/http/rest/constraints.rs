@@ -3,11 +3,10 @@
 //! The handlers enforce these rules, and `tests/tools/schema.py` checks that both agree. A member that is `null` counts
 //! as absent.
 
-use serde_json::{Map, Value, json};
-
 use nodenomad_client::TRANSACTION_KEYS_MAX;
-use nodenomad_model::key::KEY_MAX_BYTES;
-use nodenomad_model::lock;
+use nodenomad_model::data::key::KEY_MAX_BYTES;
+use nodenomad_model::requests::lock;
+use serde_json::{Map, Value, json};
 
 const KEY: [&str; 2] = ["key", "key_b64"];
 const VALUE: [&str; 2] = ["value", "value_b64"];

@@ -5,6 +5,11 @@ use std::convert::Infallible;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, StreamExt};
+use nodenomad_api::data::coordination;
+use nodenomad_api::extract::NoParameters;
+use nodenomad_api::json::{Base64, Text, either, integer, required, text_or_base64};
+use nodenomad_api::{Call, Json, Problem, Query, Ts, proto};
+use nodenomad_model::requests::lock::TTL_DEFAULT;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
@@ -13,11 +18,6 @@ use utoipa_axum::routes;
 
 use super::changes::event;
 use super::row::Entry;
-use nodenomad_api::data::coordination;
-use nodenomad_api::extract::NoParameters;
-use nodenomad_api::json::{Base64, Text, either, integer, required, text_or_base64};
-use nodenomad_api::{Call, Json, Problem, Query, Ts, proto};
-use nodenomad_model::lock::TTL_DEFAULT;
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -3,16 +3,16 @@
 
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use nodenomad_api::json::Object;
+use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
+use nodenomad_graphql::{ExecuteError, Request};
+use nodenomad_model::clock::time::Timestamp;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 
 use super::graph::problem;
-use nodenomad_api::json::Object;
-use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
-use nodenomad_graphql::{ExecuteError, Request};
-use nodenomad_model::time::Timestamp;
 
 const WHAT: &str = "the GraphQL query failed";
 

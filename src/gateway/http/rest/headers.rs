@@ -4,11 +4,11 @@ use std::ops::Range;
 
 use axum::http::header::{ACCEPT, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-
-use crate::respond::accepts_gzip;
 use nodenomad_api::Call;
 use nodenomad_api::etag::{EntityTag, elements};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+
+use crate::respond::accepts_gzip;
 
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum number of prefixes in `Nomad-Skipped`. Proxies limit the size of headers.

@@ -6,12 +6,6 @@ use axum::extract::Request;
 use axum::http::header::{ACCEPT_RANGES, CONTENT_DISPOSITION, CONTENT_RANGE, CONTENT_TYPE, ETAG, VARY};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-
-use super::conditional;
-use super::headers::{self, ByteRange, IDEMPOTENCY_KEY, entity_tag};
-use super::row::Row;
 use nodenomad_api::data::read;
 use nodenomad_api::data::write::Written;
 use nodenomad_api::etag::EntityTag;
@@ -19,7 +13,13 @@ use nodenomad_api::extract::{NoParameters, take_body};
 use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::conditional;
+use super::headers::{self, ByteRange, IDEMPOTENCY_KEY, entity_tag};
+use super::row::Row;
 
 /// The maximum size of a body that holds a value or a batch.
 pub const BODY_MAX_BYTES: usize = 17 << 20;

@@ -8,16 +8,16 @@ use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, StreamExt};
+use nodenomad_api::data::query::{QueryRun, Warning, parameters};
+use nodenomad_api::json::integer;
+use nodenomad_api::{Call, Code, Json, Problem, Ts};
+use nodenomad_model::clock::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::headers;
-use nodenomad_api::data::query::{QueryRun, Warning, parameters};
-use nodenomad_api::json::integer;
-use nodenomad_api::{Call, Code, Json, Problem, Ts};
-use nodenomad_model::time::Timestamp;
 
 /// The maximum size of the rows of a response that is not streamed.
 pub const QUERY_RESULT_MAX_BYTES: usize = 16 << 20;

@@ -11,16 +11,16 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use nodenomad_api::data::read::{Folders, Page, Scan};
+use nodenomad_api::json::{Base64, Text, either, text_or_base64};
+use nodenomad_api::{Call, Json, Problem, Query, Ts, proto};
+use nodenomad_model::data::key::{Key, KeyRange};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
 use super::headers;
 use super::row::{Row, key_range, with_fresh_timestamp};
-use nodenomad_api::data::read::{Folders, Page, Scan};
-use nodenomad_api::json::{Base64, Text, either, text_or_base64};
-use nodenomad_api::{Call, Json, Problem, Query, Ts, proto};
-use nodenomad_model::key::{Key, KeyRange};
 
 /// The size of a page without `limit`.
 pub const LIMIT_DEFAULT: u64 = 100;

@@ -1,13 +1,12 @@
 //! Rows and key ranges in JSON.
 
-use serde::Serialize;
-use utoipa::ToSchema;
-
 use nodenomad_api::data::read;
 use nodenomad_api::json::{Base64, Text, either, text_or_base64};
 use nodenomad_api::{Call, Code, Problem, Ts, proto};
-use nodenomad_model::class::Preset;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::class::Preset;
+use serde::Serialize;
+use utoipa::ToSchema;
 
 /// A key with its value. Each is text if it is UTF-8, and otherwise in the field that ends with `_b64`.
 #[derive(Serialize, ToSchema)]

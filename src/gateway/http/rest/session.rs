@@ -6,19 +6,19 @@ use axum::Extension;
 use axum::http::header::SET_COOKIE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse, Response};
+use nodenomad_api::call::Via;
+use nodenomad_api::extract::NoParameters;
+use nodenomad_api::{Call, Code, Json, Problem, Query};
+use nodenomad_gateway::ticket::TICKET_LIFETIME;
+use nodenomad_gateway::{AuthError, Caller, Host, PresentedSecret, RequiredPermission};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::access::logout::LOGOUT_SINCE;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::authenticate::{parse_token, refusal};
 use crate::cookie;
 use crate::origin::Origin;
-use nodenomad_api::call::Via;
-use nodenomad_api::extract::NoParameters;
-use nodenomad_api::{Call, Code, Json, Problem, Query};
-use nodenomad_gateway::ticket::TICKET_LIFETIME;
-use nodenomad_gateway::{AuthError, Caller, Host, PresentedSecret, RequiredPermission};
-use nodenomad_model::access::Verb;
-use nodenomad_model::access::logout::LOGOUT_SINCE;
 
 /// Either `user` and `password`, or `token`.
 #[derive(Deserialize, ToSchema)]

@@ -2,15 +2,15 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use nodenomad_api::{Call, Json, Problem, Query};
+use nodenomad_model::reports::timeline::{NewestEvents, PAGE_EVENTS_MAX};
+use nodenomad_model::wire::TimelineEvent;
+use nodenomad_net::wire::{EventQuery, history_request};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::members::{MissingNode, Scope, count_within, gather, members};
 use crate::values::{MigrationName, NodeName, Quantity, ShardName};
-use nodenomad_api::{Call, Json, Problem, Query};
-use nodenomad_model::timeline::{NewestEvents, PAGE_EVENTS_MAX};
-use nodenomad_model::wire::TimelineEvent;
-use nodenomad_net::wire::{EventQuery, history_request};
 
 const LIMIT_DEFAULT: u32 = 100;
 /// Maximum number of kinds in one query. Each is compared with every stored event.

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_api::{Call, Code, Json, Problem, Query};
+use nodenomad_model::reports::latency::FINE;
+use nodenomad_model::reports::load_history::{
+    NODE_RESOLUTIONS, POINTS_MAX, SHARD_RESOLUTIONS, SPAN_MAX_MS, Window,
+};
+use nodenomad_model::wire::LoadStep;
+use nodenomad_net::wire::{LoadQuery, history_request};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::members::{MissingNode, Scope, count_within, gather, members};
 use crate::values::{NodeName, Quantity, ShardName};
-use nodenomad_api::{Call, Code, Json, Problem, Query};
-use nodenomad_model::latency::FINE;
-use nodenomad_model::load_history::{NODE_RESOLUTIONS, POINTS_MAX, SHARD_RESOLUTIONS, SPAN_MAX_MS, Window};
-use nodenomad_model::wire::LoadStep;
-use nodenomad_net::wire::{LoadQuery, history_request};
 
 const SPAN_DEFAULT: &str = "1h";
 const POINTS_DEFAULT: u32 = 300;

@@ -1,14 +1,14 @@
 //! `GET /v1/config/history`: the recent changes of cluster settings.
 
+use nodenomad_api::{Call, Code, Json, OrProblem, Problem, Query, Ts};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::config;
+use nodenomad_model::wire::SettingChange;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::members::count_within;
 use crate::values::Name;
-use nodenomad_api::{Call, Code, Json, OrProblem, Problem, Query, Ts};
-use nodenomad_model::config;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::SettingChange;
 
 const LIMIT_MAX: u32 = 1000;
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use nodenomad_model::glob;
+use nodenomad_model::requests::glob;
 use nodenomad_resp::number::{format_double, parse_integer, parse_score};
 use nodenomad_resp::reply::Reply;
 

@@ -3,10 +3,10 @@
 
 use Command::*;
 use bytes::Bytes;
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
+use nodenomad_model::clock::cluster_time::PendingStep;
+use nodenomad_model::data::collection::Collection;
+use nodenomad_model::data::collection::dict::Hash;
+use nodenomad_model::data::collection::field_expiry::EXPIRY_MAX_MS;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

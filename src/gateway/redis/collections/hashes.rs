@@ -1,9 +1,9 @@
 //! Hash commands.
 
 use bytes::Bytes;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::rng::Rng;
+use nodenomad_model::data::collection::Collection;
+use nodenomad_model::data::collection::dict::Hash;
+use nodenomad_model::data::collection::rng::Rng;
 use nodenomad_resp::number::{add_decimals, parse_integer};
 use nodenomad_resp::reply::Reply;
 

@@ -1,8 +1,8 @@
 //! List commands.
 
 use bytes::Bytes;
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::{Collection, End};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::{Collection, End};
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{

@@ -22,8 +22,8 @@ use std::sync::LazyLock;
 
 use Command::*;
 use bytes::Bytes;
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::collection::rng::Rng;
+use nodenomad_model::clock::cluster_time::PendingStep;
+use nodenomad_model::data::collection::rng::Rng;
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::view::{AttemptError, KeyView, attempt};
@@ -220,12 +220,13 @@ pub fn run(
 mod tests {
     use std::collections::BTreeMap;
 
+    use nodenomad_model::data::collection::stream::{Id, Stream};
+    use nodenomad_model::data::collection::{Changes, Collection, Sizes};
+
     use super::*;
     use crate::collections::arguments::{SAMPLE_MAX, SAMPLE_MAX_BYTES};
     use crate::collections::streams::groups::DELIVERED_MAX;
     use crate::collections::view::{CommandError, KeyRow, KeyWrite, MemoryView, WriteBuffer};
-    use nodenomad_model::collection::stream::{Id, Stream};
-    use nodenomad_model::collection::{Changes, Collection, Sizes};
 
     const CONTEXT: CommandContext = CommandContext::new(1_700_000_000_000, 1);
 

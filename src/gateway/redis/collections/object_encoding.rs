@@ -4,10 +4,10 @@
 //! In Redis the encoding also depends on the value's history. Here it depends only on the current value.
 
 use bytes::Bytes;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

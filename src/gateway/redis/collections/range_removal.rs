@@ -7,11 +7,10 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::Stream;
-use nodenomad_model::collection::{Changes, Collection, CollectionError, End, Pages};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::stream::Stream;
+use nodenomad_model::data::collection::{Changes, Collection, CollectionError, End, Pages};
 
 /// A command removes up to this many entries itself.
 pub const IMMEDIATE_MAX: u64 = 256;

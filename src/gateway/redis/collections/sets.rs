@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::dict;
-use nodenomad_model::collection::rng::Rng;
+use nodenomad_model::data::collection::rng::Rng;
+use nodenomad_model::data::collection::{Collection, dict};
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{

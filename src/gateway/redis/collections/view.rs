@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use nodenomad_model::collection::{self, Changes, Collection, Kind, PageNumber, Pages, Sizes};
+use nodenomad_model::data::collection::{self, Changes, Collection, Kind, PageNumber, Pages, Sizes};
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::range_removal::{DeferredRemoval, IMMEDIATE_MAX};

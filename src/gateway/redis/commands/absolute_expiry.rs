@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use nodenomad_client::Error;
-use nodenomad_model::cluster_time::{PendingStep, check_expiry};
+use nodenomad_model::clock::cluster_time::{PendingStep, check_expiry};
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{integer_arg, is_keyword};

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use nodenomad_client::WriteState;
+use nodenomad_model::data::key::Database;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Database;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
     AcceptResult, AcceptState, AvailableWrite, DeadLetterReason, Elements, FieldIncrement,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use Command::*;
 use bytes::Bytes;
 use nodenomad_client::Error;
-use nodenomad_model::collection::Kind;
+use nodenomad_model::data::collection::Kind;
 use nodenomad_resp::reply::Reply;
 
 use crate::collections;

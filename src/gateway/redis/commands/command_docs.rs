@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use nodenomad_gateway::CommandKind;
-use nodenomad_model::glob;
+use nodenomad_model::requests::glob;
 use nodenomad_resp::reply::Reply;
 
 use crate::collections;

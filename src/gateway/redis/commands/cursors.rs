@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use nodenomad_gateway::{Caller, Host};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::rng::Rng;
 use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;

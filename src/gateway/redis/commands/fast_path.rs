@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use nodenomad_client::{Cas, Client, Error, Expected, FoundRow, PutOptions, ReadOptions};
 use nodenomad_gateway::memory::Reservation;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

@@ -1,13 +1,13 @@
-//! `FLUSHDB` and `FLUSHALL`: a data job that `nomad job undo` can revert ([`nodenomad_model::data_job`]).
+//! `FLUSHDB` and `FLUSHALL`: a data job that `nomad job undo` can revert ([`nodenomad_model::jobs::data_job`]).
 //!
 //! A flush is not atomic: other clients see the keys disappear gradually, and their concurrent writes may survive. It
 //! skips the rows of graphs and views.
 
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::memory::Reservation;
-use nodenomad_model::access::Permissions;
-use nodenomad_model::bulk::{self, Catalog, Operation, Request};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::bulk::{self, Catalog, Operation, Request};
+use nodenomad_model::metadata::access::Permissions;
 use nodenomad_resp::reply::Reply;
 
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};

@@ -9,10 +9,9 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use parking_lot::Mutex;
-
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
 
 /// The capacity of each half of the cache.
 const HALF_BYTES: usize = 8 << 20;

@@ -7,8 +7,8 @@
 
 use bytes::Bytes;
 use nodenomad_gateway::{Caller, ReadPurpose, RequiredPermission};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Database, Key};
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_resp::reply::Reply;
 
 use crate::collections;

@@ -5,9 +5,8 @@
 
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
-
 use nodenomad_client::{Error, ListedKey, RangeQuery, name_between};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_net::rng::Rng;
 
 /// A range with fewer keys is not divided further.

@@ -4,9 +4,9 @@
 //! pipeline. Safety does not depend on it: a shard refuses what its tier or its fence does not allow.
 
 use bytes::Bytes;
-use nodenomad_model::class::{Classes, Storage, Writes};
-use nodenomad_model::key::Database;
-use nodenomad_model::tier;
+use nodenomad_model::data::key::Database;
+use nodenomad_model::metadata::class::{Classes, Storage, Writes};
+use nodenomad_model::shard::tier;
 use nodenomad_resp::reply::Reply;
 
 use crate::collections;

@@ -10,9 +10,9 @@ use futures_util::{StreamExt, TryStreamExt};
 use nodenomad_client::{Client, Error, ListedKey, RangeQuery};
 use nodenomad_gateway::Caller;
 use nodenomad_gateway::memory::Reservation;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::glob;
-use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::requests::glob;
 use nodenomad_net::rng::Rng;
 use nodenomad_resp::reply::Reply;
 

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use nodenomad_client::{Error, ListedKey};
-use nodenomad_model::glob;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::requests::glob;
 use nodenomad_resp::reply::Reply;
 
 use crate::command_table::Command;

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use nodenomad_client::Error;
-use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 use nodenomad_resp::number::{add_decimals, parse_integer, parse_score};
 use nodenomad_resp::reply::Reply;
 

@@ -4,9 +4,9 @@
 //! They follow from the arguments alone, so they are authorized before the command runs, whatever keys exist.
 
 use bytes::Bytes;
-use nodenomad_model::access::Verb;
-use nodenomad_model::glob;
-use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_model::data::key::{Database, KeyRange};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::requests::glob;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

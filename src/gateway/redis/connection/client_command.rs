@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nodenomad_gateway::RequiredPermission;
-use nodenomad_model::access::Verb;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::{Protocol, Reply};
 

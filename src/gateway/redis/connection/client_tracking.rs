@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nodenomad_gateway::CommandKind;
-use nodenomad_model::class::{Reads, Storage};
-use nodenomad_model::key::{KEY_MAX_BYTES, Key};
+use nodenomad_model::data::key::{KEY_MAX_BYTES, Key};
+use nodenomad_model::metadata::class::{Reads, Storage};
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

@@ -8,9 +8,9 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use nodenomad_client::{Client, Error, ListedKey, RangeQuery};
 use nodenomad_gateway::ReadPurpose;
-use nodenomad_model::access::Verb;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

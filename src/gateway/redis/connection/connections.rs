@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_gateway::{Caller, Host};
-use nodenomad_model::key::Database;
+use nodenomad_model::data::key::Database;
 use nodenomad_resp::reply::Protocol;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

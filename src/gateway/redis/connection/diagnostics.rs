@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_gateway::RequiredPermission;
-use nodenomad_model::access::Verb;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_gateway::{ReadPurpose, cpu_times, usage};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::rng::Rng;
 use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;

@@ -5,11 +5,10 @@
 //! tier. If it ends early, the count is estimated from the shards' numbers of rows.
 
 use futures_util::future::try_join_all;
-
 use nodenomad_client::{Client, Error, RangeQuery, StoredRow};
 use nodenomad_gateway::Host;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 
 /// A scan that has found a key ends after this many rows, or (below) batches.
 const ROWS_MAX: u64 = 20_000;

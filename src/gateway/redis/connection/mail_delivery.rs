@@ -4,8 +4,8 @@ use bytes::Bytes;
 use nodenomad_gateway::channels::shard_channel_name;
 use nodenomad_gateway::keyspace_events::subscribers::EventSink;
 use nodenomad_gateway::{Caller, Delivery, RequiredPermission};
-use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_resp::reply::{Protocol, Reply};
 
 use crate::connection::connections::{Connection, ConnectionState, Redirect};

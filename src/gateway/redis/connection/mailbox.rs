@@ -2,7 +2,7 @@
 
 use nodenomad_gateway::Delivery;
 use nodenomad_gateway::mailbox::MailSize;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_resp::reply::Reply;
 
 pub type Mailbox = nodenomad_gateway::mailbox::Mailbox<Mail>;

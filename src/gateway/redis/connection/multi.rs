@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nodenomad_client::{Client, Error, ReadOptions};
 use nodenomad_gateway::ReadPurpose;
-use nodenomad_model::key::Database;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Database;
 use nodenomad_resp::reply::Reply;
 use tokio::task::yield_now;
 

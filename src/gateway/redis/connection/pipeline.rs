@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use nodenomad_client::{ClusterMap, Error};
 use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
-use nodenomad_model::key::Database;
+use nodenomad_model::data::key::Database;
 use nodenomad_resp::reply::Reply;
 use tokio::time::Instant;
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use nodenomad_gateway::channels::{shard_channel, shard_channel_name};
 use nodenomad_gateway::memory::WAIT_MAX;
 use nodenomad_gateway::{Denied, SubscribeError, Subscription};
-use nodenomad_model::access::Verb;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_resp::reply::{Protocol, Reply};
 use nodenomad_resp::request::ARG_OVERHEAD_BYTES;
 use tokio::time::Instant;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_resp::number::parse_integer;
 use tokio::time::Instant;
 

@@ -12,16 +12,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_gateway::Host;
+use nodenomad_gateway::key_watch::{KeyChange, KeyWatch};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::connection::connections::Connection;
 use crate::connection::mailbox::Mail;
-use nodenomad_client::Error;
-use nodenomad_gateway::Host;
-use nodenomad_gateway::key_watch::{KeyChange, KeyWatch};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
 
 /// The maximum memory of the tracked keys of a node. Beyond it, keys are invalidated although they have not changed.
 pub const TRACKED_MAX_BYTES: usize = 32 << 20;

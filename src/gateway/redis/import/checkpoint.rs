@@ -1,11 +1,10 @@
 //! The durable state of an import that follows its source. It is an ordinary key of database 0, so that it can be
 //! written in the same transaction as the source's changes.
 
-use prost::Message;
-
 use nodenomad_client::{Cause, Error, Txn};
-use nodenomad_model::key::{Database, Key};
-use nodenomad_model::row::RowKind;
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::data::row::RowKind;
+use prost::Message;
 
 /// The key exists from the first write of an import with `--follow` until its expiry times are in effect.
 pub const CHECKPOINT_KEY: &str = "nomad:redis-import";

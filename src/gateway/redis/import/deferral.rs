@@ -17,6 +17,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
+use nodenomad_client::{Error, Row, Txn};
+use nodenomad_model::data::collection::Collection;
+use nodenomad_model::data::collection::dict::Hash;
+use nodenomad_model::data::collection::field_expiry::{EXPIRY_MAX_MS, first_expiry_ms, has_expiring_fields};
+use nodenomad_model::data::key::Database;
 use tokio::time::{Instant, sleep};
 
 use super::error::ImportError;
@@ -26,11 +31,6 @@ use super::writer::{OUTAGE_MAX, RETRY_DELAY, is_outage};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
 use crate::commands::keyspace::StoredValue;
 use crate::values::dump::element::Element;
-use nodenomad_client::{Error, Row, Txn};
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::field_expiry::{EXPIRY_MAX_MS, first_expiry_ms, has_expiring_fields};
-use nodenomad_model::key::Database;
 
 /// The stored times that are deferred: the years 3079 to 3617. Both ends are whole seconds.
 const DEFERRED: Range<u64> = 35_000_000_000_000..52_000_000_000_000;

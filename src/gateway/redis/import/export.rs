@@ -4,6 +4,9 @@
 //! the history. If a shard garbage-collects the snapshot anyway, the export fails.
 
 use futures_util::TryStreamExt;
+use nodenomad_client::types::LoadedKey;
+use nodenomad_client::{RangeQuery, ReadOptions};
+use nodenomad_model::jobs::bulk::Kind;
 
 use super::error::ImportError;
 use super::target::Import;
@@ -11,9 +14,6 @@ use crate::values::dump::file::{FileWriter, Output};
 use crate::values::dump::packed::BackLength;
 use crate::values::dump::paged::{EncodeError, PagedEncoder};
 use crate::values::dump::rdb;
-use nodenomad_client::types::LoadedKey;
-use nodenomad_client::{RangeQuery, ReadOptions};
-use nodenomad_model::bulk::Kind;
 
 #[derive(Clone, Copy, Default)]
 pub struct ExportOptions {

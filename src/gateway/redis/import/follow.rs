@@ -30,6 +30,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{Either, select, try_join_all};
+use nodenomad_client::Error;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_net::compile_once;
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -43,9 +46,6 @@ use super::resp_client::RespClientError;
 use super::server::{Primary, Server};
 use super::target::Import;
 use super::writer::{Block, Change, Writer};
-use nodenomad_client::Error;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::compile_once;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The copy counts as caught up while its lag is below this.

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_gateway::function_store::{edit_catalog, read_catalog};
+use nodenomad_model::clock::time::Timestamp;
 
 use super::error::ImportError;
 use super::target::Import;
 use crate::script::engine::ScriptEngine;
 use crate::script::functions::Library;
 use crate::script::libraries::{Libraries, LoadedLibrary};
-use nodenomad_gateway::function_store::{edit_catalog, read_catalog};
-use nodenomad_model::time::Timestamp;
 
 impl Import {
     /// Runs the top level of each library, which declares its functions. Writes nothing.

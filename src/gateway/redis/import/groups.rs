@@ -2,10 +2,10 @@
 //! its pending entries, one page at a time.
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::stream::Id;
 
 use super::resp_client::RespValue;
 use crate::values::dump::element::{Element, Pending};
-use nodenomad_model::collection::stream::Id;
 
 /// The number of pending entries requested at a time.
 const PAGE_SIZE: usize = 512;

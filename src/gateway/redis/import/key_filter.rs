@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use nodenomad_model::key::Database;
+use nodenomad_model::data::key::Database;
 
 const FILTER_BYTES: usize = 16 << 20;
 

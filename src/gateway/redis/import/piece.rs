@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use nodenomad_model::data::key::Database;
 
 use super::checkpoint::Checkpoint;
 use crate::commands::permissions::storage_key;
 use crate::memory_usage::KEY_OVERHEAD_BYTES;
 use crate::values::dump::element::Element;
-use nodenomad_model::key::Database;
 
 /// A piece, a batch and a transaction each end once they reach this weight. Every element and every key weighs its size
 /// and [`KEY_OVERHEAD_BYTES`], because each can change a separate row.

@@ -3,17 +3,18 @@
 //! A copy is refused if it would replace different values, or if the source has more or newer data than the copy would
 //! take. The source is read for these checks only if it is a file, or if the cluster has keys that it could affect.
 
+use nodenomad_client::Error;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::data_job::wire::Range;
+use nodenomad_model::jobs::data_job::{JobKind, JobRequest};
+
 use super::error::ImportError;
 use super::piece::{Found, Tally};
 use super::server::Primary;
 use super::source::Source;
 use super::target::{Import, ImportOptions};
 use super::verify::{Surplus, Verifier};
-use nodenomad_client::Error;
-use nodenomad_model::data_job::wire::Range;
-use nodenomad_model::data_job::{JobKind, JobRequest};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
 
 /// A copy that has passed its checks.
 #[derive(Default)]

@@ -9,8 +9,8 @@
 
 use bytes::Bytes;
 use nodenomad_client::TRANSACTION_MAX_BYTES;
-use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
-use nodenomad_model::key::Database;
+use nodenomad_model::data::collection::field_expiry::EXPIRY_MAX_MS;
+use nodenomad_model::data::key::Database;
 use nodenomad_resp::number::parse_integer;
 
 use super::deferral::{defer, defer_piece};

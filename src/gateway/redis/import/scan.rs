@@ -4,8 +4,8 @@
 //! that of the elements. The result is not a snapshot, not even of one large collection.
 
 use bytes::Bytes;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::stream::Id;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::stream::Id;
 use nodenomad_resp::number::parse_score;
 use tokio::sync::mpsc::Sender;
 use tokio::time::Instant;

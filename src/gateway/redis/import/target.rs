@@ -4,19 +4,19 @@ use std::future::ready;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
+use nodenomad_client::{Client, Effects, Error, RangeQuery, Row, Txn};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, KeyRange, VALUE_MAX_BYTES};
+use nodenomad_model::jobs::bulk::{Kind, Operation, Request, Span};
+use nodenomad_model::metadata::class::{Storage, Writes};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
 use tokio::time::Instant;
 
 use super::checkpoint::{CHECKPOINT_KEY, Checkpoint};
 use super::piece::Scope;
 use super::scan::Clock;
 use crate::commands::keyspace::Keyspace;
-use nodenomad_client::{Client, Effects, Error, RangeQuery, Row, Txn};
-use nodenomad_model::bulk::{Kind, Operation, Request, Span};
-use nodenomad_model::class::{Storage, Writes};
-use nodenomad_model::key::{Database, KeyRange, VALUE_MAX_BYTES};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::rng::Rng;
 
 /// What the user has allowed.
 #[derive(Clone, Copy, Debug, Default)]

@@ -10,6 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::ReadOptions;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::stream::{Id, Stream};
+use nodenomad_model::data::key::Database;
 
 use super::deferral::undefer;
 use super::error::ImportError;
@@ -21,13 +28,6 @@ use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
 use crate::commands::keyspace::Keyspace;
 use crate::values::dump::element::{Element, names};
 use crate::values::hyperloglog;
-use nodenomad_client::ReadOptions;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::key::Database;
 
 /// Expiry times count as equal if they differ by at most this much. What expires this soon may be absent on either side.
 const TOLERANCE_MS: u64 = 2000;

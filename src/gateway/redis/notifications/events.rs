@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nodenomad_gateway::keyspace_events::FIELDS_EXPIRED;
 use nodenomad_gateway::keyspace_events::encoding::Event;
 use nodenomad_gateway::keyspace_events::flags::EventFlags;
-use nodenomad_model::key::Database;
+use nodenomad_model::data::key::Database;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nodenomad_gateway::keyspace_events::encoding::encode;
 use nodenomad_gateway::keyspace_events::flags::EventFlags;
 use nodenomad_gateway::keyspace_events::publisher::{EventPublisher, QUEUED_MAX_BYTES};
-use nodenomad_model::key::Database;
+use nodenomad_model::data::key::Database;
 use nodenomad_resp::reply::Reply;
 
 use super::events::{RowWrite, derive};

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_client::{Client, Error};
+use nodenomad_model::data::key::Database;
 use parking_lot::Mutex;
 
 use super::source::{Script, ScriptSha};
-use nodenomad_client::{Client, Error};
-use nodenomad_model::key::Database;
 
 /// The maximum number of cached scripts.
 pub const CACHED_MAX: usize = 2000;

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::Caller;
 use nodenomad_gateway::channels::shard_channel;
-use nodenomad_model::access::Verb;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::exec::Responder;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nodenomad_gateway::Caller;
-use nodenomad_model::access::Verb;
-use nodenomad_model::glob;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::requests::glob;
 use nodenomad_net::compile_once;
 use nodenomad_resp::reply::Reply;
 

@@ -6,6 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_gateway::ReadPurpose;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::ShardId;
+use nodenomad_net::commit_delay::CommitDelay;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -14,11 +19,6 @@ use crate::txn::batch::{LONG_SCRIPT, can_share};
 use crate::txn::escalation::Isolation;
 use crate::txn::forwarding::executor::ForwardedJobs;
 use crate::txn::job::{Job, JobOutcome};
-use nodenomad_client::Error;
-use nodenomad_gateway::ReadPurpose;
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_net::commit_delay::CommitDelay;
 
 /// The maximum number of jobs that a queue starts at a time, and (below) the maximum size of their arguments.
 const BATCH_MAX: usize = 256;

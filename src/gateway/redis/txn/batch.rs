@@ -8,6 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::{Client, Draft, Error, Txn};
+use nodenomad_gateway::memory::Exhausted;
+use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::wire::Owner;
+use nodenomad_net::rng::Rng;
 
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::keyspace::{Keyspace, PostCommit};
@@ -19,12 +25,6 @@ use crate::txn::small_reads::SmallReads;
 use crate::txn::speculation::{BatchPlan, BatchReport, QueueHistory};
 use crate::txn::strict_reads;
 use crate::txn::wait_queue::WaitQueues;
-use nodenomad_client::{Client, Draft, Error, Txn};
-use nodenomad_gateway::memory::Exhausted;
-use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::Owner;
-use nodenomad_net::rng::Rng;
 
 /// The outcome of each job, or `None` if that job failed and was rolled back.
 pub type Outcomes = Vec<Option<JobOutcome>>;

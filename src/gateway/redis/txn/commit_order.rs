@@ -35,16 +35,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join;
+use nodenomad_gateway::channels::RELAY_CHANNEL;
+use nodenomad_gateway::{Caller, Host};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_net::planted_bug::{Bug, planted};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore, watch};
 
 use crate::notifications::journal::Journal;
 use crate::txn::barrier::{self, Condition, Published};
-use nodenomad_gateway::channels::RELAY_CHANNEL;
-use nodenomad_gateway::{Caller, Host};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::planted_bug::{Bug, planted};
 
 /// The keyspace events of this many transactions, each up to this size, can wait for their turn in the background.
 const DEFERRED_JOURNALS: usize = 64;

@@ -15,16 +15,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::Host;
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::wire::KeyNotice;
 use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
 use crate::txn::job::Job;
-use nodenomad_client::{Cause, Error};
-use nodenomad_gateway::Host;
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Database, Key};
-use nodenomad_net::wire::KeyNotice;
 
 /// A redirect lasts this long, plus a multiple of the time that the aborted attempt took.
 pub const REDIRECT_FOR: Duration = Duration::from_secs(1);

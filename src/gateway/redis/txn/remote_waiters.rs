@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::data::key::Database;
 use tokio::time::Instant;
-
-use nodenomad_model::key::Database;
 
 /// The maximum number of keys for which a gateway tracks waiters on other nodes. Waiters on further keys
 /// learn of writes later, by polling.

@@ -32,6 +32,11 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::{Caller, Host};
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::rng::Rng;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
@@ -50,11 +55,6 @@ use crate::txn::job::{Job, JobOutcome};
 use crate::txn::speculation::{QueueHistory, RowBudget};
 use crate::txn::strict_reads;
 use crate::txn::wait_queue::WaitQueues;
-use nodenomad_client::{Cause, Error};
-use nodenomad_gateway::{Caller, Host};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Database, Key};
-use nodenomad_net::rng::Rng;
 
 /// A queue is removed after it has been idle for this long.
 const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
+use nodenomad_model::data::key::Key;
 use parking_lot::Mutex;
 
 use crate::txn::commit_order::Ticket;
-use nodenomad_model::key::Key;
 
 /// Shared between a connection and the attempts of its job.
 pub struct SideEffects {

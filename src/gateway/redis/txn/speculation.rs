@@ -13,15 +13,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_client::FoundRow;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::metadata::class::Classes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::commands::keyspace::old_snapshot::Rows;
 use crate::memory_usage::KEY_OVERHEAD_BYTES;
-use nodenomad_client::FoundRow;
-use nodenomad_model::class::Classes;
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
 
 /// The memory for the rows that all queues of a gateway keep, and (below) that one queue keeps. Other rows are read.
 const ALL_ROWS_BYTES: usize = 8 << 20;
@@ -152,9 +152,10 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use nodenomad_client::Value;
-    use nodenomad_model::row::RowKind;
+    use nodenomad_model::data::row::RowKind;
+
+    use super::*;
 
     fn row(name: &str, bytes: usize, stamp: u64, expires_at_ms: Option<u64>) -> (Key, Option<FoundRow>) {
         let value = Value { value: vec![0; bytes].into(), stamp: Timestamp(stamp), expires_at_ms };

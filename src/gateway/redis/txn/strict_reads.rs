@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::command_table::Command;
-use crate::txn::job::Job;
 use nodenomad_client::ClusterMap;
 use nodenomad_gateway::Host;
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
+
+use crate::command_table::Command;
+use crate::txn::job::Job;
 
 /// Whether the job needs validation if it spans shards and writes nothing.
 pub fn applies_to(job: &Job, host: &Host) -> bool {

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

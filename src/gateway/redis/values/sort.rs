@@ -6,10 +6,10 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::{Collection, End, Kind};
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::{Collection, End, Kind};
 use nodenomad_resp::number::parse_score;
 use nodenomad_resp::reply::Reply;
 

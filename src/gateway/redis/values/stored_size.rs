@@ -2,11 +2,11 @@
 //! versions. The size of a collection with pages is extrapolated from a few of its elements.
 
 use bytes::Bytes;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::Stream;
-use nodenomad_model::collection::{Kind, may_have_pages};
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::stream::Stream;
+use nodenomad_model::data::collection::{Kind, may_have_pages};
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, unknown_subcommand};

@@ -1,13 +1,13 @@
 //! Tests of authentication and admission, over real QUIC on loopback addresses.
 
+use nodenomad_model::metadata::access::directory::{CredentialOwner, key_record};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::wire::AccessRecord;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::identity::{Authority, key_hash};
-use nodenomad_model::access::directory::{CredentialOwner, key_record};
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::wire::AccessRecord;
 
 const YEAR_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 

@@ -1,34 +1,33 @@
 //! Role-based access control: admin requests for users, roles and permission enforcement. The rules are in
-//! [`nodenomad_model::access`].
+//! [`nodenomad_model::metadata::access`].
 //!
 //! Every change that can remove a permission also rewrites one shared record, so two such changes always
 //! conflict. Otherwise, two concurrent changes could together leave no user who is allowed to manage
 //! permissions.
 
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use nodenomad_model::access::directory::{CredentialOwner, password_id, redact};
-use nodenomad_model::access::{
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::id::{NodeId, format_nodes};
+use nodenomad_model::jobs::work_owner::WORK_OWNERS_SINCE;
+use nodenomad_model::metadata::access::directory::{CredentialOwner, password_id, redact};
+use nodenomad_model::metadata::access::{
     ADMIN, AccessError, Directory, ROLES_OF_USER_MAX, Verb, check_name, check_role,
 };
-use nodenomad_model::id::{NodeId, format_nodes};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::metadata::system::{SystemKey, is_name};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::system::{SystemKey, is_name};
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord, UserRecord};
-use nodenomad_model::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AccessEnforce, AccessReply, AccessRequest, AccessWhy, AdminReply, Handover, RolePut, UserAdd, UserGrant,
     UserRemove, WorkAssign, access_request::Body,
 };
+use prost::Message;
 
 use super::Controller;
 use super::admin::{AdminCaller, AdminError};
+use crate::meta::metadata::{MetaError, MetadataBatch};
 
 /// A credential must remain valid for at least this long (one day, in milliseconds) for its user to count as
 /// a remaining administrator.

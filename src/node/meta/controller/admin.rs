@@ -3,21 +3,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::meta::metadata::MetaError;
-use nodenomad_model::data_job::JobClaim;
+use nodenomad_model::data::key::{Key, KeyRange, SYSTEM_PREFIX};
 use nodenomad_model::id::{PlanId, ShardId};
-use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
-use nodenomad_model::placement::Problem;
+use nodenomad_model::jobs::data_job::JobClaim;
+use nodenomad_model::metadata::system::{SystemKey, is_sealed};
+use nodenomad_model::metadata::token::redact;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::system::{SystemKey, is_sealed};
-use nodenomad_model::token::redact;
+use nodenomad_model::schedule::placement::Problem;
 use nodenomad_model::wire::{Attribution, CredentialRecord, TokenRecord};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, AdminReply, AdminRequest, admin_request::Body};
+use prost::Message;
 
 use super::Controller;
+use crate::meta::metadata::MetaError;
 
 /// Maximum number of attempts for a metadata change that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 16;

@@ -4,15 +4,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use crate::meta::metadata::MetadataBatch;
-use nodenomad_model::class::{Classes, Writes};
-use nodenomad_model::fence::Fences;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::class::{Classes, Writes};
+use nodenomad_model::shard::fence::Fences;
 use nodenomad_model::wire::Owner;
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::metadata::MetadataBatch;
 
 /// The guards that these classes need. A class with ordered writes inside an available prefix needs a hole.
 fn wanted_guards(classes: &Classes) -> BTreeMap<Bytes, Owner> {

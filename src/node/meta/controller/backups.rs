@@ -1,35 +1,34 @@
 //! Admin requests for backup metadata: history holds, the schedule, the backup log and the last result. See
-//! [`nodenomad_model::backup`].
+//! [`nodenomad_model::metadata::backup`].
 
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, Shared};
-use parking_lot::Mutex;
-use prost::Message;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout_at};
-
-use crate::meta::metadata::MetadataBatch;
-use nodenomad_model::access::Verb;
-use nodenomad_model::backup::{
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::bulk::needs;
+use nodenomad_model::jobs::data_job::grants;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::backup::{
     HOLD_MAX_MS, HOLDS_MAX, INTERVAL_MAX_MS, INTERVAL_MIN_MS, LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS,
 };
-use nodenomad_model::bulk::needs;
-use nodenomad_model::data_job::grants;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::metadata::system::{Listing, SystemKey, is_name};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::system::{Listing, SystemKey, is_name};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::range_of;
+use nodenomad_model::shard::txn::range_of;
 use nodenomad_model::wire::{
     BackupDone, BackupLog, BackupRun, BackupRuns, BackupSchedule, HoldRecord, RestoreRecord, Span, WorkOwner,
 };
 use nodenomad_net::wire::{
     AdminReply, BackupReply, BackupRequest, BackupRunReport, HistoryHold, backup_request::Body,
 };
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::metadata::MetadataBatch;
 
 /// Maximum length of a text field in these records, in bytes.
 pub const TEXT_MAX_BYTES: usize = 1024;

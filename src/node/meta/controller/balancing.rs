@@ -1,4 +1,4 @@
-//! Executes the plans of [`nodenomad_model::balance`], at most one for each round of status reports.
+//! Executes the plans of [`nodenomad_model::schedule::balance`], at most one for each round of status reports.
 //!
 //! Nothing is persisted. A new meta leader plans from the next reports, and counts the running jobs as done.
 
@@ -6,24 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::schedule::balance::split_points::SplitPoint;
+use nodenomad_model::schedule::balance::{self, Action, Facts, Goal, Inputs, ManualMoves, Schedule, Step};
+use nodenomad_model::schedule::placement::{Limits, Proposal};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
-
-use crate::meta::metadata::MetaError;
-use crate::meta::reports::REPORT_INTERVAL;
-use crate::meta::reports::leaders::leaders;
-use crate::meta::reports::load_meter::LOAD_WINDOW;
-use nodenomad_model::balance::split_points::SplitPoint;
-use nodenomad_model::balance::{self, Action, Facts, Goal, Inputs, ManualMoves, Schedule, Step};
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::placement::{Limits, Proposal};
 
 use super::admin::AdminError;
 use super::placement::Rebalancing;
 use super::splits::{SplitPosition, planned_shards};
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::MetaError;
+use crate::meta::reports::REPORT_INTERVAL;
+use crate::meta::reports::leaders::leaders;
+use crate::meta::reports::load_meter::LOAD_WINDOW;
 
 /// After this time, the reports show the effect of a transfer.
 const TRANSFER_DELAY: Duration = Duration::from_millis(1800);
@@ -237,11 +236,12 @@ fn cold_boundary(points: &[SplitPoint], middle: &Key) -> Option<Key> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use nodenomad_model::system::SystemKey;
-    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::clock::time::Timestamp;
+    use nodenomad_model::metadata::system::SystemKey;
     use nodenomad_model::wire::ShardRecord;
     use prost::Message;
+
+    use super::*;
 
     fn key(name: &str) -> Key {
         Key::from_name(name.as_bytes()).unwrap()

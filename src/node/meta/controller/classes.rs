@@ -1,4 +1,4 @@
-//! Changes data classes ([`nodenomad_model::class`]), and splits shards at the ends of the prefixes that need their own.
+//! Changes data classes ([`nodenomad_model::metadata::class`]), and splits shards at the ends of the prefixes that need their own.
 //!
 //! A change is validated against the current metadata and committed in one write, so a refusal changes nothing. The
 //! controller's rounds then bring the shards into line with the records, also after a change of the meta leader.
@@ -17,25 +17,24 @@
 //!   `cluster::classes::boundaries_survive_merges_and_a_failover`.
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::{Class, ClassError, Classes, PrefixClass, Storage};
-use nodenomad_model::data_job::JobClaim;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::{Shard, ShardMap};
-use nodenomad_model::placement::{Derived, Liveness, Problem, leaks};
-use nodenomad_model::shard_size::can_be_large;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::jobs::data_job::JobClaim;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::{Class, ClassError, Classes, PrefixClass, Storage};
+use nodenomad_model::metadata::map::{Shard, ShardMap};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::schedule::placement::{Derived, Liveness, Problem, leaks};
+use nodenomad_model::schedule::shard_size::can_be_large;
 use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply, ViewRecord};
+use prost::Message;
 
 use super::admin::AdminError;
 use super::schemas::class_conflict;
 use super::splits::{SplitPosition, check_replicas, planned_shards};
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::view::ClusterMetadata;
 
 /// A valid change of one prefix's class that has not been committed yet.
 struct ProposedChange<'a> {

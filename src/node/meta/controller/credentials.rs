@@ -15,23 +15,22 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::meta::authority;
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use nodenomad_model::access::directory::{CredentialOwner, first_user, key_id, key_record, redact};
-use nodenomad_model::access::{ADMIN, Directory};
-use nodenomad_model::formation::secret;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::membership::{self, MembershipAction};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::access::directory::{CredentialOwner, first_user, key_id, key_record, redact};
+use nodenomad_model::metadata::access::{ADMIN, Directory};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::schedule::formation::secret;
+use nodenomad_model::schedule::membership::{self, MembershipAction};
 use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord};
 use nodenomad_net::identity::{Authority, Identity, IdentityError, NodeKey, request_key_hash};
 use nodenomad_net::wire::{AccessReply, CertificateIssue, CredentialRevoke, credential_revoke::Whose};
+use prost::Message;
 
 use super::access::{AccessEdit, credential_ids_of, existing_user};
 use super::admin::AdminError;
 use super::{Controller, ControllerRound};
+use crate::meta::authority;
+use crate::meta::metadata::{MetaError, MetadataBatch};
 
 /// Maximum lifetime that can be requested for a certificate, in milliseconds: ten years.
 pub const CERTIFICATE_MAX_MS: u64 = 3652 * 24 * 3600 * 1000;

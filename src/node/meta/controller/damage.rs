@@ -1,4 +1,4 @@
-//! Takes marked replicas out of service without costing their shard its quorum ([`nodenomad_model::scrub`]), and
+//! Takes marked replicas out of service without costing their shard its quorum ([`nodenomad_model::jobs::scrub`]), and
 //! sends the steps of scrubs. Placement then replaces a replica that was set aside.
 //!
 //! The reports only say which shards to examine. Each decision rests on new responses of the shard's replicas, which
@@ -15,19 +15,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
-
-use crate::member_call::call_member;
-use crate::meta::reports::{REPORT_INTERVAL, SILENT_AFTER};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::map::{Replica, Shard};
-use nodenomad_model::scrub::{self, Condition, ObservedReplica, Remedy};
+use nodenomad_model::jobs::scrub::{self, Condition, ObservedReplica, Remedy};
+use nodenomad_model::metadata::map::{Replica, Shard};
 use nodenomad_net::kind;
 use nodenomad_net::wire::placement_step::Step;
 use nodenomad_net::wire::scrub_step::Action;
 use nodenomad_net::wire::{Integrity, ScrubStep, ScrubStepReply};
+use tokio::time::{sleep, timeout};
 
 use super::{Controller, ControllerRound};
+use crate::member_call::call_member;
+use crate::meta::reports::{REPORT_INTERVAL, SILENT_AFTER};
 
 /// The timeout of a step that reads no files.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,21 +1,21 @@
-//! Turns the request for a data job into its record ([`nodenomad_model::data_job`]). Nothing is written here.
+//! Turns the request for a data job into its record ([`nodenomad_model::jobs::data_job`]). Nothing is written here.
 //!
 //! The plan checks every permission and every span, so that a refusal changes nothing. Whether the rows allow the job
 //! is found out by its worker, which also precedes the first write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::{self, Action, Catalog, Kind, Operation, Refusal};
-use nodenomad_model::data_job::wire::{ApplySchema, Range};
-use nodenomad_model::data_job::{DataJob, JobKind, JobRequest, grants, range_arguments};
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::history_cut::subtract;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::lock;
+use nodenomad_model::jobs::bulk::{self, Action, Catalog, Kind, Operation, Refusal};
+use nodenomad_model::jobs::data_job::wire::{ApplySchema, Range};
+use nodenomad_model::jobs::data_job::{DataJob, JobKind, JobRequest, grants, range_arguments};
+use nodenomad_model::jobs::history_cut::subtract;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::requests::lock;
+use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_schema::{Schema, StoredSchema, TEXT_MAX_BYTES};
 use prost::Message;
 

@@ -1,10 +1,21 @@
-//! Stores the records of data jobs, and executes the orders of users and workers ([`nodenomad_model::data_job`]).
+//! Stores the records of data jobs, and executes the orders of users and workers ([`nodenomad_model::jobs::data_job`]).
 //!
 //! The creation of a job increments a counter, on the condition that no definition has changed since the plan. A change
 //! of a definition is conditional on that counter. Jobs and changes are therefore always checked against each other.
 
 use std::collections::BTreeMap;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::bulk::needs;
+use nodenomad_model::jobs::data_job::wire::{JobError, JobsReply, OrderJob, StartJob};
+use nodenomad_model::jobs::data_job::{
+    CALLER_LEASE_MS, DataJob, JobClaim, JobKind, JobOrder, JobPhase, JobProgress, JobState, JobStatus,
+    UNFINISHED_MAX, grants,
+};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::reason;
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -13,17 +24,6 @@ use super::admin::AdminError;
 use super::data_job_plans::{find_job, refused};
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::needs;
-use nodenomad_model::data_job::wire::{JobError, JobsReply, OrderJob, StartJob};
-use nodenomad_model::data_job::{
-    CALLER_LEASE_MS, DataJob, JobClaim, JobKind, JobOrder, JobPhase, JobProgress, JobState, JobStatus,
-    UNFINISHED_MAX, grants,
-};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::reason;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
 
 /// A job that is younger than this may be about to end, so an overlapping request is told to retry.
 const BRIEF_JOB_MS: u64 = 2_000;

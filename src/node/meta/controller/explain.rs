@@ -1,21 +1,21 @@
-//! Serves `nomad why`: passes the controller's observations to [`nodenomad_model::why`], which turns them
+//! Serves `nomad why`: passes the controller's observations to [`nodenomad_model::reports::why`], which turns them
 //! into explanations.
 
 use std::collections::BTreeMap;
 
-use crate::meta::metadata::MetaError;
-use crate::meta::reports::leaders::leaders;
-use nodenomad_model::balance::Note;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_model::state::MigrationState;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::why::{ClusterFacts, NodeClock};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::reports::state::MigrationState;
+use nodenomad_model::reports::why::{ClusterFacts, NodeClock};
+use nodenomad_model::schedule::balance::Note;
 use nodenomad_model::wire::MigrationRecord;
 use nodenomad_net::wire::{AdminReply, MigrationStatus, WhyGet, why_get::What};
 
 use super::Controller;
 use super::admin::AdminError;
 use super::migrations::ended_status;
+use crate::meta::metadata::MetaError;
+use crate::meta::reports::leaders::leaders;
 
 impl Controller {
     /// Explains the state of a shard, node or migration.

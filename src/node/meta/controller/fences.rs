@@ -1,13 +1,13 @@
-//! Changes the write fence together with a record that affects which writes are valid. [`nodenomad_model::fence`]
+//! Changes the write fence together with a record that affects which writes are valid. [`nodenomad_model::shard::fence`]
 //! describes the protocol.
 
-use crate::meta::metadata::MetadataBatch;
-use nodenomad_model::fence::{FenceError, Fences};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::shard::fence::{FenceError, Fences};
 use nodenomad_model::wire::Owner;
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::metadata::MetadataBatch;
 
 impl Controller {
     /// Extends `change` so that it also changes the rules of `prefix`, and guards the prefix for `owner`. `None` removes

@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::balance::{self, Facts, Inputs};
-use nodenomad_model::config::Settings;
-use nodenomad_model::forecast::{self, PredictedChange};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::job::migration::{self, MoveRequest};
-use nodenomad_model::job::plan::placement_fingerprint;
-use nodenomad_model::map::{NodeState, ShardMap};
-use nodenomad_model::membership::{self, MembershipAction, MembershipRefusal};
-use nodenomad_model::migration_target::{self, NoTarget};
-use nodenomad_model::placement::{Liveness, Problem, problems};
-use nodenomad_model::system::Counter;
+use nodenomad_model::jobs::job::migration::{self, MoveRequest};
+use nodenomad_model::jobs::job::plan::placement_fingerprint;
+use nodenomad_model::jobs::migration_target::{self, NoTarget};
+use nodenomad_model::metadata::config::Settings;
+use nodenomad_model::metadata::map::{NodeState, ShardMap};
+use nodenomad_model::metadata::system::Counter;
+use nodenomad_model::schedule::balance::{self, Facts, Inputs};
+use nodenomad_model::schedule::forecast::{self, PredictedChange};
+use nodenomad_model::schedule::membership::{self, MembershipAction, MembershipRefusal};
+use nodenomad_model::schedule::placement::{Liveness, Problem, problems};
 use nodenomad_net::wire::{AdminReply, NodeDiskSpace, Plan, PlanGet, PlannedChange, plan_get};
 
 use super::admin::AdminError;
 use super::migrations::move_request;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::view::ClusterMetadata;
 
 impl Controller {
     /// Returns the moves that the requested action would cause.

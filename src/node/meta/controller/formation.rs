@@ -1,16 +1,16 @@
 //! Opens a new cluster, removes members that have been replaced, and rotates the shared secret. The rules are in
-//! [`nodenomad_model::formation`].
+//! [`nodenomad_model::schedule::formation`].
 
-use crate::meta::metadata::MetaError;
-use nodenomad_model::formation::lifecycle::{self, Step};
-use nodenomad_model::formation::secret;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::schedule::formation::lifecycle::{self, Step};
+use nodenomad_model::schedule::formation::secret;
 use nodenomad_model::wire::FormationRecord;
 use nodenomad_net::wire::{AdminReply, NodeRequest, NodeRequestKind};
 
 use super::admin::AdminError;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::MetaError;
 
 impl Controller {
     /// Takes the next step, if one is due. Returns true while the cluster is opening or replacing a member.

@@ -1,24 +1,24 @@
-//! Reads and writes the record of history cuts ([`nodenomad_model::history_cut`]).
+//! Reads and writes the record of history cuts ([`nodenomad_model::jobs::history_cut`]).
 
 use std::cmp::Reverse;
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::jobs::bulk::needs;
+use nodenomad_model::jobs::data_job::{DataJob, JobState, grants};
+use nodenomad_model::jobs::history_cut::{CutCause, CutRange, HistoryCut, HistoryCuts};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::shard::delete_record::DELETE_RECORDS_SINCE;
+use nodenomad_model::shard::fence::prefix_range;
+use nodenomad_model::wire::Owner;
 use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
 use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
 use crate::meta::view::ClusterMetadata;
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::needs;
-use nodenomad_model::data_job::{DataJob, JobState, grants};
-use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::history_cut::{CutCause, CutRange, HistoryCut, HistoryCuts};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::Owner;
 
 impl MetadataStore {
     fn cuts(&self) -> Result<(HistoryCuts, Option<Timestamp>), MetaError> {

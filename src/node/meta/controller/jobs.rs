@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::meta::metadata::MetaError;
-use crate::meta::reports::leaders::LeaderReport;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_model::stall::Sample;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::jobs::stall::Sample;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{JobRecord, Membership};
 use nodenomad_net::wire::{PlacementReply, PlacementStep, Throttle, placement_step};
 
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::MetaError;
+use crate::meta::reports::leaders::LeaderReport;
 
 impl Controller {
     /// Runs the next step of every job. Returns true if a step was done and a follow-up may be ready

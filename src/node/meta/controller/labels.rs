@@ -1,23 +1,22 @@
-//! Records the labels of nodes ([`nodenomad_model::label`]), from their start options and from admin requests.
+//! Records the labels of nodes ([`nodenomad_model::metadata::label`]), from their start options and from admin requests.
 //!
 //! Each change is one compare-and-set on the node's record of labels. Replica placement then follows that record.
 
-use prost::Message;
-
-use crate::meta::metadata::MetaError;
-use nodenomad_model::forecast::with_labels;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::label;
-use nodenomad_model::map::{NodeState, ShardMap};
-use nodenomad_model::membership::MembershipRefusal;
-use nodenomad_model::placement::{Problem, first_worsened};
+use nodenomad_model::metadata::label;
+use nodenomad_model::metadata::map::{NodeState, ShardMap};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::reason;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::schedule::forecast::with_labels;
+use nodenomad_model::schedule::membership::MembershipRefusal;
+use nodenomad_model::schedule::placement::{Problem, first_worsened};
 use nodenomad_model::wire::LabelsRecord;
 use nodenomad_net::wire::{AdminReply, NodeLabel, PlacementReport, PlacementWarning};
+use prost::Message;
 
 use super::admin::AdminError;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::MetaError;
 
 impl Controller {
     /// Changes the labels of a node, and returns the moves that follow.

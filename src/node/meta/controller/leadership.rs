@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nodenomad_model::balance::Facts;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::leadership::{
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::schedule::balance::Facts;
+use nodenomad_model::schedule::leadership::{
     self, LeaderTransfer, LeadershipRefusal, ShardLoad, TRANSFER_BATCH_MAX, TRANSFER_COOLDOWN_MS,
 };
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::placement::{Policy, TARGET_SILENT_MAX_MS};
-use nodenomad_model::workload::Preferences;
+use nodenomad_model::schedule::placement::{Policy, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::workload::Preferences;
 use nodenomad_net::wire::{self, AdminReply, LeadReply, PlacementReply, PlacementStep, placement_step::Step};
 use nodenomad_replication::replica::LEADER_TRANSFER_TIMEOUT;
 use parking_lot::Mutex;
@@ -118,7 +118,7 @@ fn transfer_step(shard: ShardId, target: ReplicaId) -> PlacementStep {
 }
 
 impl Controller {
-    /// Moves leaders to their regions, and spreads those that [`nodenomad_model::balance`] does not place.
+    /// Moves leaders to their regions, and spreads those that [`nodenomad_model::schedule::balance`] does not place.
     pub(super) async fn balance_leaders(&self, round: &ControllerRound<'_>, facts: &Facts) {
         if round.cluster.settings.balance_leaders == 0 {
             return;
@@ -134,7 +134,7 @@ impl Controller {
         join_all(transfers.into_iter().map(|transfer| self.request_transfer(transfer))).await;
     }
 
-    /// Makes a transfer that [`nodenomad_model::balance`] has planned.
+    /// Makes a transfer that [`nodenomad_model::schedule::balance`] has planned.
     pub(super) async fn transfer_for_load(&self, transfer: LeaderTransfer) {
         self.state.balancer.0.lock().for_load.insert(transfer.shard, (Instant::now(), transfer.to));
         let _ = self

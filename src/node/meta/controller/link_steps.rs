@@ -1,18 +1,17 @@
-//! Sends a step of a linking merge ([`nodenomad_model::link_merge`]) to all nodes of the left shard in parallel.
+//! Sends a step of a linking merge ([`nodenomad_model::jobs::link_merge`]) to all nodes of the left shard in parallel.
 
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tokio::time::{Instant, timeout_at};
-
-use crate::member_call::call_member;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::link_merge::{ReplicaStep, STEP_MAX_MS, preparation_limit_ms};
+use nodenomad_model::jobs::link_merge::{ReplicaStep, STEP_MAX_MS, preparation_limit_ms};
 use nodenomad_model::wire::{JobRecord, MergeJob};
 use nodenomad_net::kind;
 use nodenomad_net::wire::{LinkReply, LinkRequest, PlacementReply};
+use tokio::time::{Instant, timeout_at};
 
 use super::Controller;
+use crate::member_call::call_member;
 
 /// The writes that arrive during `Prepare` are flushed during the freeze, so a slower `Prepare` is repeated.
 const QUICK_PREPARE: Duration = Duration::from_millis(100);

@@ -8,25 +8,24 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::meta::metadata::MetaError;
-use nodenomad_model::access::directory::{
+use nodenomad_model::metadata::access::directory::{
     CredentialOwner, first_user, key_id, key_record, password_id, redact,
 };
-use nodenomad_model::access::logout::LOGOUT_SINCE;
-use nodenomad_model::access::{ADMIN, Directory};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::access::logout::LOGOUT_SINCE;
+use nodenomad_model::metadata::access::{ADMIN, Directory};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord, UserRecord};
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::identity::{UserToken, request_key_hash};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{AccessReply, AccessRescue, LoginEnd, PasswordSet, Secret, UserTokenNew};
+use prost::Message;
 
 use super::Controller;
 use super::access::{AccessEdit, existing_user};
 use super::admin::{AdminCaller, AdminError};
 use super::credentials::{key_in_use, with_derived};
+use crate::meta::metadata::MetaError;
 
 /// Maximum lifetime of a user token, in milliseconds: ten years.
 pub const USER_TOKEN_MAX_MS: u64 = 3652 * 24 * 3600 * 1000;

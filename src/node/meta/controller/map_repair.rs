@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::meta::metadata::MetaError;
-use crate::meta::reports::leaders::LeaderReport;
-use crate::meta::view::ClusterMetadata;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::job::shard_record::map_repair;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::locality::Locality;
-use nodenomad_model::map::WEIGHT_MAX;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::txn::range_of;
+use nodenomad_model::jobs::job::shard_record::map_repair;
+use nodenomad_model::metadata::locality::Locality;
+use nodenomad_model::metadata::map::WEIGHT_MAX;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::shard::txn::range_of;
 use nodenomad_model::wire::{Membership, ShardRecord, Span};
 use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 
 use super::Controller;
+use crate::meta::metadata::MetaError;
+use crate::meta::reports::leaders::LeaderReport;
+use crate::meta::view::ClusterMetadata;
 
 impl Controller {
     /// Updates the record of every node that reports other addresses, or that was restarted with another region, zone

@@ -12,26 +12,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use nodenomad_model::fitness::LAG_MAX;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
-use nodenomad_model::job::JobReason;
-use nodenomad_model::job::membership_change::{self, Observation, Step};
-use nodenomad_model::job::migration;
-use nodenomad_model::job::shard_record;
-use nodenomad_model::job::verify::DigestReport;
-use nodenomad_model::placement::Policy;
-use nodenomad_model::stall::Sample;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::job::membership_change::{self, Observation, Step};
+use nodenomad_model::jobs::job::verify::DigestReport;
+use nodenomad_model::jobs::job::{JobReason, migration, shard_record};
+use nodenomad_model::jobs::stall::Sample;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::schedule::fitness::LAG_MAX;
+use nodenomad_model::schedule::placement::Policy;
 use nodenomad_model::wire::{Direction, JobPhase, JobRecord, Membership, Migration, ReplicaRecord, VoterSet};
 use nodenomad_net::wire::{
     NodeStatus, PlacementReply, PlacementStep, ReplicaStatus, Throttle, placement_step,
 };
+use prost::Message;
 
 use super::{Controller, ControllerRound, stalls};
+use crate::meta::metadata::{MetaError, MetadataBatch};
 
 /// Maximum number of undo steps that run back to back: transfer leadership, change the voters, record the
 /// change, remove the leftover replica, and finish.

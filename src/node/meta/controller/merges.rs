@@ -1,36 +1,37 @@
-//! Shard merges: serves merge requests and executes the merge jobs ([`nodenomad_model::job::merge`]).
+//! Shard merges: serves merge requests and executes the merge jobs ([`nodenomad_model::jobs::job::merge`]).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use prost::Message;
-use tokio::time::Instant;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::reports::leaders::leaders;
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::backup::ShardHistory;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::job::JobReason;
-use nodenomad_model::job::merge::{self, FROZEN_MAX_MS, MergeShardStatus, MergeSide, MergeStatus, Step};
-use nodenomad_model::link_merge::{self, Action, LinkStatus, ReplicaStep, begin_entry, can_link};
-use nodenomad_model::map::{Shard, ShardMap};
-use nodenomad_model::placement::Policy;
-use nodenomad_model::shard_size::can_be_large;
-use nodenomad_model::sizing::MERGED_MAX_BYTES;
-use nodenomad_model::system::{Counter, SystemKey};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::job::JobReason;
+use nodenomad_model::jobs::job::merge::{
+    self, FROZEN_MAX_MS, MergeShardStatus, MergeSide, MergeStatus, Step,
+};
+use nodenomad_model::jobs::link_merge::{self, Action, LinkStatus, ReplicaStep, begin_entry, can_link};
+use nodenomad_model::metadata::backup::ShardHistory;
+use nodenomad_model::metadata::map::{Shard, ShardMap};
+use nodenomad_model::metadata::system::{Counter, SystemKey};
+use nodenomad_model::schedule::placement::Policy;
+use nodenomad_model::schedule::shard_size::can_be_large;
+use nodenomad_model::schedule::sizing::MERGED_MAX_BYTES;
 use nodenomad_model::wire::{Ingest, JobPhase, JobRecord, MergeJob, ShardRecord};
 use nodenomad_net::wire::{
     self, AdminReply, Compare, MergeRowsRequest, PlacementReply, PlacementStep,
     placement_step::Step as WireStep,
 };
+use prost::Message;
+use tokio::time::Instant;
 
 use super::admin::AdminError;
 use super::link_steps::LinkFailure;
 use super::splits::{check_replicas, planned_shards};
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::reports::leaders::leaders;
+use crate::meta::view::ClusterMetadata;
 
 /// The `reason` of a merge job.
 const REASON: &str = "merge";

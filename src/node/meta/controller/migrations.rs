@@ -6,26 +6,24 @@
 
 use std::collections::BTreeSet;
 
-use prost::Message;
-
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
-use nodenomad_model::job::migration::{
+use nodenomad_model::jobs::job::migration::{
     self, KEPT_MAX, KEPT_MS, MigrationAction, MigrationRefusal, MoveRequest, Stage,
 };
-use nodenomad_model::map::{NodeState, ShardMap};
-use nodenomad_model::state::MigrationState;
-use nodenomad_model::system::{Counter, Listing, SystemKey};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::map::{NodeState, ShardMap};
+use nodenomad_model::metadata::system::{Counter, Listing, SystemKey};
+use nodenomad_model::reports::state::MigrationState;
 use nodenomad_model::wire::{
     Direction, JobPhase, JobRecord, Migration, MigrationEnd, MigrationRecord, ReplicaRecord,
 };
 use nodenomad_net::wire::{self, AdminReply, MigrationBegin, MigrationRequestKind, MigrationStatus};
-
-use crate::meta::metadata::{MetaError, MetadataBatch, StoredRecord};
+use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
 use super::progress::{MigrationProgress, is_transferring};
+use crate::meta::metadata::{MetaError, MetadataBatch, StoredRecord};
 
 /// Maximum number of jobs that are scanned. A cluster has far fewer at any time.
 const JOBS_LISTED_MAX: usize = 10_000;

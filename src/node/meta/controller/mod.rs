@@ -38,11 +38,11 @@
 //! ## Invariants and what guards each
 //!
 //! - A job either completes or leaves everything unchanged, whichever node crashes: guarded by
-//!   `model::job::membership_change::tests::new_coordinator_completes_job_after_any_crash`,
+//!   `model::jobs::job::membership_change::tests::new_coordinator_completes_job_after_any_crash`,
 //!   `cluster::node::cluster_becomes_fully_replicated_despite_power_cuts`.
 //! - The shard map follows the shards' logs and never moves backward, and a replica dropped from the map is
 //!   retired in the same write: guarded by
-//!   `model::job::shard_record::tests::map_follows_the_log_and_never_regresses`.
+//!   `model::jobs::job::shard_record::tests::map_follows_the_log_and_never_regresses`.
 //! - A new meta leader measures each node's silence from its own election: guarded by
 //!   `cluster::node::a_new_meta_leader_counts_silence_from_its_election`.
 
@@ -96,10 +96,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::balance::{Facts, Inputs};
-use nodenomad_model::can_stop::expedite_repairs;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::reports::can_stop::expedite_repairs;
+use nodenomad_model::schedule::balance::{Facts, Inputs};
+use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::NodeStatus;

@@ -4,8 +4,8 @@
 //! This module moves no data.
 
 use nodenomad_model::id::NodeId;
-use nodenomad_model::membership::{self, MembershipAction, MembershipRefusal};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::schedule::membership::{self, MembershipAction, MembershipRefusal};
 use nodenomad_net::wire::{self, AdminReply, NodeRequestKind};
 
 use super::Controller;

@@ -1,4 +1,4 @@
-//! Lists the background work that has an owner ([`nodenomad_model::work_owner`]), and changes that owner.
+//! Lists the background work that has an owner ([`nodenomad_model::jobs::work_owner`]), and changes that owner.
 //!
 //! A change of users or roles that would stop such work needs a [`Handover`]. The new owner is stored in the same batch
 //! as the change, so the work does not pause.
@@ -9,19 +9,18 @@
 //!   `cluster::owners::a_view_runs_only_with_the_permissions_of_its_owner`,
 //!   `cluster::owners::backups_stop_when_their_owner_is_removed`.
 
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::access::{Directory, Rule, Verb};
+use nodenomad_model::jobs::work_owner::WORK_OWNERS_SINCE;
+use nodenomad_model::metadata::access::{Directory, Rule, Verb};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::reason::{STOPS_WORK, fill};
-use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{BackupLog, BackupSchedule, Owner, WorkOwner};
-use nodenomad_model::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_net::wire::{Handover, ViewRecord};
+use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::view::ClusterMetadata;
 
 /// The record of work that the cluster does for a user.
 pub enum Work {

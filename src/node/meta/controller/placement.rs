@@ -1,22 +1,21 @@
-//! Replica placement: starts the jobs that [`nodenomad_model::placement`] proposes.
+//! Replica placement: starts the jobs that [`nodenomad_model::schedule::placement`] proposes.
 
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::jobs::job::migration::Move;
+use nodenomad_model::jobs::stall::repair::{self, Planning};
+use nodenomad_model::metadata::system::Counter;
+use nodenomad_model::schedule::balance::{self, Facts, Inputs};
+use nodenomad_model::schedule::placement::{self, Limits, Proposal, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::balance::{self, Facts, Inputs};
-use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::job::migration::Move;
-use nodenomad_model::placement::{self, Limits, Proposal, Reason};
-use nodenomad_model::stall::repair::{self, Planning};
-use nodenomad_model::system::Counter;
-use nodenomad_model::time::Timestamp;
-
 use super::admin::AdminError;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::view::ClusterMetadata;
 
 /// How long the result "nothing can be rebalanced" is cached while the map is unchanged. It expires because
 /// node liveness and free disk space can change without the map changing.

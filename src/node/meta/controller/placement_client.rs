@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::map::Shard;
+use nodenomad_model::metadata::map::Shard;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::wire::placement_step::Step;

@@ -3,21 +3,20 @@
 //! Each step is one metadata change that is conditional on the plan's record as it was read. A new meta
 //! leader continues from the stored record.
 
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use nodenomad_model::config::Settings;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{MigrationId, PlanId, ShardId};
-use nodenomad_model::job::plan::{self, PLANS_MAX, PlanRefusal, PlanStep, PlannedMoveStatus};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::placement::Liveness;
-use nodenomad_model::system::{Counter, Listing, SystemKey};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::job::plan::{self, PLANS_MAX, PlanRefusal, PlanStep, PlannedMoveStatus};
+use nodenomad_model::metadata::config::Settings;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::metadata::system::{Counter, Listing, SystemKey};
+use nodenomad_model::schedule::placement::Liveness;
 use nodenomad_model::wire::{JobRecord, MigrationEnd, MigrationRecord, PlanRecord, PlannedMove};
 use nodenomad_net::wire::{self, AdminReply};
+use prost::Message;
 
 use super::admin::AdminError;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::{MetaError, MetadataBatch};
 
 impl Controller {
     /// Starts to execute a plan.

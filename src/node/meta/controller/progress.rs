@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use nodenomad_model::id::{MigrationId, NodeId, ReplicaId};
+use nodenomad_model::jobs::copy_pass::{self, Backlog};
+use nodenomad_model::jobs::job::JobReason;
+use nodenomad_model::jobs::job::membership_change::{Step, is_swap};
+use nodenomad_model::jobs::job::pacing::{Pacing, SAMPLES_MIN, latency_target_us};
+use nodenomad_model::reports::latency::FINE;
+use nodenomad_model::wire::{Direction, JobPhase, JobRecord, Migration};
+use nodenomad_net::wire::PlacementReply;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::meta::reports::traffic::TrafficStats;
-use nodenomad_model::copy_pass::{self, Backlog};
-use nodenomad_model::id::{MigrationId, NodeId, ReplicaId};
-use nodenomad_model::job::JobReason;
-use nodenomad_model::job::membership_change::{Step, is_swap};
-use nodenomad_model::job::pacing::{Pacing, SAMPLES_MIN, latency_target_us};
-use nodenomad_model::latency::FINE;
-use nodenomad_model::wire::{Direction, JobPhase, JobRecord, Migration};
-use nodenomad_net::wire::PlacementReply;
 
 /// Maximum number of tracked jobs.
 const TRACKED_MAX: usize = 256;

@@ -1,28 +1,27 @@
-//! Executes the recoveries of shards, one step for each in every round. [`nodenomad_model::recovery`] describes the
+//! Executes the recoveries of shards, one step for each in every round. [`nodenomad_model::jobs::recovery`] describes the
 //! steps, and [`super::recovery_plans`] starts them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use prost::Message;
-use tokio::time::timeout;
-
-use crate::member_call::call_member;
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::recovery_agent::ranges_of;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::map::NodeState;
-use nodenomad_model::recovery::{self, RecoveryRefusal, UNOBSERVED_CHANGES_MAX, log_position};
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{range_of, span_of};
+use nodenomad_model::jobs::recovery::{self, RecoveryRefusal, UNOBSERVED_CHANGES_MAX, log_position};
+use nodenomad_model::metadata::map::NodeState;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::shard::txn::{range_of, span_of};
 use nodenomad_model::wire::{Member, ReplicaRecord, ReplicaRole, ShardRecord, Span};
 use nodenomad_net::kind;
 use nodenomad_net::wire::{RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery};
+use prost::Message;
+use tokio::time::timeout;
 
 use super::{Controller, ControllerRound};
+use crate::member_call::call_member;
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::recovery_agent::ranges_of;
 
 /// Timeout of one call. A plan must be ready within one attempt of its client.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1200);
@@ -243,9 +242,10 @@ fn stopped(record: &ShardRecovery, because: String) -> ShardRecovery {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use nodenomad_model::key::Key;
+    use nodenomad_model::data::key::Key;
     use nodenomad_model::wire::LogId;
+
+    use super::*;
 
     #[test]
     fn a_plan_must_not_lose_more_than_the_accepted_one() {

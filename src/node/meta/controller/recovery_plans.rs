@@ -1,34 +1,35 @@
-//! Plans and starts the recovery of shards ([`nodenomad_model::recovery`]). A plan asks the nodes themselves, and
+//! Plans and starts the recovery of shards ([`nodenomad_model::jobs::recovery`]). A plan asks the nodes themselves, and
 //! changes nothing. A start plans again, and is one conditional write.
 
 use std::collections::BTreeSet;
 
 use futures_util::future::{join, join_all};
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::recovery_agent::ranges_of;
-use crate::meta::reports::SILENT_AFTER;
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::history_cut::{CutCause, HistoryCut, RESTORE_LIMITS, newest_source, quoted, subtract};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::{NodeState, Shard};
-use nodenomad_model::placement::Liveness;
-use nodenomad_model::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MAX, log_position};
-use nodenomad_model::system::{Counter, SystemKey};
-use nodenomad_model::txn::span_of;
+use nodenomad_model::jobs::history_cut::{
+    CutCause, HistoryCut, RESTORE_LIMITS, newest_source, quoted, subtract,
+};
+use nodenomad_model::jobs::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MAX, log_position};
+use nodenomad_model::metadata::map::{NodeState, Shard};
+use nodenomad_model::metadata::system::{Counter, SystemKey};
+use nodenomad_model::schedule::placement::Liveness;
+use nodenomad_model::shard::delete_record::DELETE_RECORDS_SINCE;
+use nodenomad_model::shard::fence::prefix_range;
+use nodenomad_model::shard::txn::span_of;
 use nodenomad_model::wire::{Member, Owner, ShardRecord, VoterSet};
 use nodenomad_net::wire::{
     RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryFollowUp, RecoveryPhase,
     RecoverySurvivor, ShardRecovery,
 };
+use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
 use super::recoveries::{loses_more, put_record, remaining_replicas, with_source};
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::recovery_agent::ranges_of;
+use crate::meta::reports::SILENT_AFTER;
+use crate::meta::view::ClusterMetadata;
 
 /// Why there is no plan.
 enum PlanError {

@@ -19,13 +19,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::meta::authority;
-use crate::meta::metadata::MetaError;
-use crate::meta::view::ClusterMetadata;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::identity::gateway_ca::GatewayCa;
 use nodenomad_net::identity::{Authority, IdentityError, Validity, fingerprint};
@@ -34,6 +30,9 @@ use nodenomad_net::wire::{AccessReply, AuthorityRequestKind, AuthorityState, Nod
 use super::admin::AdminError;
 use super::credentials::no_authority;
 use super::{Controller, ControllerRound};
+use crate::meta::authority;
+use crate::meta::metadata::MetaError;
+use crate::meta::view::ClusterMetadata;
 
 /// Maximum number of cross-certificates kept. A client that was offline for more rotations needs a new
 /// context.

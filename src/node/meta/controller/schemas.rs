@@ -3,26 +3,25 @@
 //! Every change that affects writers also changes the fence, whose record makes concurrent changes conflict. A change
 //! is therefore checked against exactly the schemas and guards that exist when it commits.
 
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::{Evict, Storage};
-use nodenomad_model::data_job::{JobClaim, JobKind};
-use nodenomad_model::fence::{FenceError, Fences, prefix_range};
-use nodenomad_model::placement::Derived;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::jobs::data_job::{JobClaim, JobKind};
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::{Evict, Storage};
+use nodenomad_model::metadata::system::{SystemKey, is_name};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::system::{SystemKey, is_name};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::schedule::placement::Derived;
+use nodenomad_model::shard::fence::{FenceError, Fences, prefix_range};
 use nodenomad_model::wire::{Owner, SchemaProgress, SchemaRecord};
 use nodenomad_net::wire::{AdminReply, SchemaApply, SchemaGet, SchemaReply, SchemaRequest, schema_request};
 use nodenomad_schema::{
     Impact, REPLACED_INDEXES_SINCE, SCHEMAS_MAX, Schema, StoredSchema, VERSIONS_KEPT, compare,
 };
+use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::view::ClusterMetadata;
 
 impl Controller {
     /// Serves a request of `user`, who is empty if the request does not come from a user.
@@ -304,7 +303,10 @@ fn check_prefix(cluster: &ClusterMetadata, next: &StoredSchema) -> Result<(), Ad
 }
 
 /// Returns why keys of a schema cannot have this class, if there is a reason.
-pub(super) fn class_conflict(stored: &StoredSchema, class: &nodenomad_model::class::Class) -> Option<String> {
+pub(super) fn class_conflict(
+    stored: &StoredSchema,
+    class: &nodenomad_model::metadata::class::Class,
+) -> Option<String> {
     let (what, option) = match stored.owner() {
         _ if stored.record.dropped => return None,
         _ if class.storage == Storage::Memory => ("the schema", "storage=memory"),

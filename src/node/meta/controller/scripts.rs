@@ -7,13 +7,12 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-
-use crate::meta::metadata::{MetadataBatch, StoredRecord};
-use nodenomad_model::system::{Listing, SystemKey, script_digest};
+use nodenomad_model::metadata::system::{Listing, SystemKey, script_digest};
 use nodenomad_net::wire::AdminReply;
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::metadata::{MetadataBatch, StoredRecord};
 
 /// Maximum number of loaded scripts.
 pub const LOADED_MAX: usize = 1000;
@@ -74,8 +73,9 @@ fn scripts_to_evict(mut loaded: Vec<StoredRecord>, mut bytes: usize) -> Vec<Stor
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::clock::time::Timestamp;
+
     use super::*;
-    use nodenomad_model::time::Timestamp;
 
     #[test]
     fn oldest_scripts_are_evicted_first() {

@@ -1,19 +1,18 @@
-//! Admin requests that read and change cluster settings. [`nodenomad_model::config`] defines the settings.
+//! Admin requests that read and change cluster settings. [`nodenomad_model::metadata::config`] defines the settings.
 //!
-//! A change and its entry in the history ([`nodenomad_model::setting_history`]) are one compare-and-set on both
+//! A change and its entry in the history ([`nodenomad_model::metadata::setting_history`]) are one compare-and-set on both
 //! records, which also makes the check of `expected_stamp` atomic.
 
-use prost::Message;
-
-use crate::meta::metadata::MetadataBatch;
-use nodenomad_model::config::{self, ConfigError};
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::config::{self, ConfigError};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{SettingChange, SettingHistory};
 use nodenomad_net::wire::{AdminReply, ConfigReply, ConfigSet, SettingState};
+use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::metadata::MetadataBatch;
 
 impl Controller {
     pub(super) fn config_get(&self) -> Result<AdminReply, AdminError> {

@@ -1,10 +1,10 @@
-//! Determines the size at which each shard is split ([`nodenomad_model::shard_size`]).
+//! Determines the size at which each shard is split ([`nodenomad_model::schedule::shard_size`]).
 
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::ShardId;
-use nodenomad_model::map::{NodeState, ShardMap};
-use nodenomad_model::shard_size::{self, SMALL_SPLIT_BYTES, SizeFacts};
+use nodenomad_model::metadata::map::{NodeState, ShardMap};
+use nodenomad_model::schedule::shard_size::{self, SMALL_SPLIT_BYTES, SizeFacts};
 
 use super::{Controller, ControllerRound};
 

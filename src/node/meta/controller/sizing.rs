@@ -7,26 +7,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use crate::meta::reports::REPORT_INTERVAL;
-use crate::meta::reports::leaders::{LeaderReport, leaders};
-use crate::meta::reports::traffic::TrafficStats;
-use nodenomad_model::balance::{self, Facts, Inputs, MergeLimits, Phase};
-use nodenomad_model::config::Settings;
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::placement::TARGET_SILENT_MAX_MS;
-use nodenomad_model::sizing::{self, ShardSize, SplitReason};
+use nodenomad_model::metadata::config::Settings;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::schedule::balance::{self, Facts, Inputs, MergeLimits, Phase};
+use nodenomad_model::schedule::placement::TARGET_SILENT_MAX_MS;
+use nodenomad_model::schedule::sizing::{self, ShardSize, SplitReason};
 use nodenomad_model::wire::JobPhase;
 use nodenomad_net::fault::{Knob, knob};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::admin::AdminError;
 use super::placement::Rebalancing;
 use super::shard_size::SplitLimits;
 use super::splits::{SplitPosition, planned_shards};
 use super::{Controller, ControllerRound};
+use crate::meta::reports::REPORT_INTERVAL;
+use crate::meta::reports::leaders::{LeaderReport, leaders};
+use crate::meta::reports::traffic::TrafficStats;
 
 /// How long a shard must be overloaded before it is split for load. Many spikes and bulk loads are over by
 /// then.
@@ -307,10 +306,11 @@ impl SizerState {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::clock::time::Timestamp;
+    use nodenomad_model::metadata::system::SystemKey;
+    use nodenomad_model::schedule::placement::Liveness;
+
     use super::*;
-    use nodenomad_model::placement::Liveness;
-    use nodenomad_model::system::SystemKey;
-    use nodenomad_model::time::Timestamp;
 
     #[tokio::test(start_paused = true)]
     async fn pair_that_makes_no_progress_is_released_and_waits_again() {

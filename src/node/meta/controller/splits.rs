@@ -1,31 +1,30 @@
-//! Shard splits: serves split requests and executes the split jobs ([`nodenomad_model::job::split`]).
+//! Shard splits: serves split requests and executes the split jobs ([`nodenomad_model::jobs::job::split`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::reports::leaders::leaders;
-use nodenomad_model::forecast::boundary_ring_position;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::job::split::{self, SplitStatus, Step};
-use nodenomad_model::key::Key;
-use nodenomad_model::map::{Shard, ShardMap};
-use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
-use nodenomad_model::shard_size::can_be_large;
-use nodenomad_model::system::{Counter, SystemKey};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::jobs::job::split::{self, SplitStatus, Step};
+use nodenomad_model::metadata::map::{Shard, ShardMap};
+use nodenomad_model::metadata::system::{Counter, SystemKey};
+use nodenomad_model::schedule::forecast::boundary_ring_position;
+use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::shard_size::can_be_large;
 use nodenomad_model::wire::{JobPhase, JobRecord, LogId, Membership, Split, SplitJob};
 use nodenomad_net::wire::{
     self, AdminReply, NodeStatus, PlacementReply, PlacementStep, ReplicaStatus, SplitReply,
     placement_step::Step as WireStep,
 };
+use prost::Message;
 
 use super::admin::AdminError;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::reports::leaders::leaders;
 
 /// The `reason` of a split job.
 const REASON: &str = "split";

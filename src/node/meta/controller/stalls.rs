@@ -1,14 +1,14 @@
 //! Times the progress of jobs, reports the stalled ones, and ends those that block a repair.
 //!
-//! The rules are in [`nodenomad_model::stall`]. The state here is in memory, and lasts for one term of the meta shard.
+//! The rules are in [`nodenomad_model::jobs::stall`]. The state here is in memory, and lasts for one term of the meta shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::stall::repair::{self, AVOIDED_FOR, Planning};
-use nodenomad_model::stall::{self, Sample, Stall, Timer, Transfer};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::jobs::stall::repair::{self, AVOIDED_FOR, Planning};
+use nodenomad_model::jobs::stall::{self, Sample, Stall, Timer, Transfer};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::JobRecord;
 use nodenomad_net::wire::{PlacementReply, StalledJob};
 use nodenomad_replication::raft::snapshot::installation_time;

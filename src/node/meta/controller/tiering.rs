@@ -1,23 +1,22 @@
-//! Tracks the use of shards, and changes the tier of those with `tier=auto` ([`nodenomad_model::tiering`]).
+//! Tracks the use of shards, and changes the tier of those with `tier=auto` ([`nodenomad_model::schedule::tiering`]).
 //!
 //! The request counters are in the reports that nodes send anyway. This module only writes records, and replica
 //! placement moves the data.
 
-use parking_lot::Mutex;
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::map::ShardMap;
-use nodenomad_model::placement::{is_conforming, problems};
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::tiering::{self, RequestCount, Usage};
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::schedule::placement::{is_conforming, problems};
+use nodenomad_model::schedule::tiering::{self, RequestCount, Usage};
 use nodenomad_model::wire::TierRecord;
 use nodenomad_net::wire::{AdminReply, IdleShard, PlacementGet, PlacementReport};
+use parking_lot::Mutex;
+use prost::Message;
 
 use super::admin::AdminError;
 use super::labels::to_warning;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::{MetaError, MetadataBatch};
 
 /// The observed use of the shards, and the term of the meta shard in which it was observed.
 #[derive(Default)]

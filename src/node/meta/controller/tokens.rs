@@ -1,17 +1,16 @@
 //! Creates, lists and revokes join tokens. [`crate::meta::join`] admits the nodes that present them.
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::meta::authority;
-use nodenomad_model::system::{Listing, SystemKey, is_name};
-use nodenomad_model::token::{USES_MAX, redact};
+use nodenomad_model::metadata::system::{Listing, SystemKey, is_name};
+use nodenomad_model::metadata::token::{USES_MAX, redact};
 use nodenomad_model::wire::TokenRecord;
 use nodenomad_net::identity::JoinToken;
 use nodenomad_net::wire::{AdminReply, TokenNew};
+use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::authority;
 
 /// Maximum number of join tokens.
 pub const TOKENS_MAX: usize = 1000;

@@ -4,19 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::id::{NodeId, format_nodes};
+use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::version::{ClusterVersion, UpgradeStage, VersionRange};
+use nodenomad_model::wire::{NodeRecord, VersionRecord};
+use nodenomad_net::wire::{AdminReply, NodeStatus, UpgradeRequest, UpgradeRequestKind};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
-use nodenomad_model::id::{NodeId, format_nodes};
-use nodenomad_model::system::SystemKey;
-use nodenomad_model::version::{ClusterVersion, UpgradeStage, VersionRange};
-use nodenomad_model::wire::{NodeRecord, VersionRecord};
-use nodenomad_net::wire::{AdminReply, NodeStatus, UpgradeRequest, UpgradeRequestKind};
-
 use super::admin::AdminError;
 use super::{Controller, ControllerRound};
+use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
 
 /// The upgrade state that is kept between rounds. A new meta leader restarts the waiting period.
 #[derive(Default)]

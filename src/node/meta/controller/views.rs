@@ -1,27 +1,26 @@
-//! Stores the definitions of materialized views, and guards their target prefixes ([`nodenomad_model::fence`]).
+//! Stores the definitions of materialized views, and guards their target prefixes ([`nodenomad_model::shard::fence`]).
 //!
 //! The controller does not parse SQL. The maintainer checks that a query reads only the source prefix of its record,
 //! which is the prefix that its owner must be allowed to read ([`super::owners`]).
 
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
-use nodenomad_model::access::Verb;
-use nodenomad_model::class::{Evict, Storage};
-use nodenomad_model::data_job::JobClaim;
-use nodenomad_model::fence::{prefix_range, prefixes_overlap};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::materialized::VIEWS_MAX;
-use nodenomad_model::placement::Derived;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::materialized::VIEWS_MAX;
+use nodenomad_model::jobs::data_job::JobClaim;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::class::{Evict, Storage};
+use nodenomad_model::metadata::system::{Listing, NAME_MAX_BYTES, SystemKey, is_name};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::system::{Listing, NAME_MAX_BYTES, SystemKey, is_name};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::schedule::placement::Derived;
+use nodenomad_model::shard::fence::{prefix_range, prefixes_overlap};
 use nodenomad_model::wire::Owner;
 use nodenomad_net::wire::{AdminReply, ViewRecord, ViewRequest, view_request::Body};
 use nodenomad_query::TEXT_MAX_BYTES;
+use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
+use crate::meta::metadata::{MetaError, MetadataBatch};
 
 impl Controller {
     /// `user` is `None` for a member.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_net::wire::{DamageMark, DamageRecords};
 use nodenomad_replication::damage::is_damage;
 

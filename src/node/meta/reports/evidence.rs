@@ -2,14 +2,14 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::meta::metadata::MetadataStore;
-use crate::meta::token_use::{REPORTED_MAX, TokensInUse};
-use nodenomad_model::history_cut::{CutCause, HistoryCut};
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::jobs::history_cut::{CutCause, HistoryCut};
 use nodenomad_net::wire::{NodeEvidence, NodeStatus};
 
 use super::{NodeReports, SILENT_AFTER};
+use crate::meta::metadata::MetadataStore;
+use crate::meta::token_use::{REPORTED_MAX, TokensInUse};
 
 impl NodeReports {
     /// Returns what this node observes now.

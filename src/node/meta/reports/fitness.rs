@@ -1,12 +1,12 @@
-//! Applies the leadership rule ([`nodenomad_model::fitness`]) to the status reports, for the balancer and for migrations.
+//! Applies the leadership rule ([`nodenomad_model::schedule::fitness`]) to the status reports, for the balancer and for migrations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use nodenomad_machine::clock::AHEAD_MAX_MS;
-use nodenomad_model::fitness::NodeHealth;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::state::NodeCondition;
+use nodenomad_model::reports::state::NodeCondition;
+use nodenomad_model::schedule::fitness::NodeHealth;
 use nodenomad_net::wire::{NodeEvidence, NodeStatus};
 
 use super::NodeReports;

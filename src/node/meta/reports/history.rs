@@ -11,11 +11,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::latency;
+use nodenomad_model::reports::latency;
 use nodenomad_net::wire::{Event, EventKind, LoadSample, NodeLoad, NodeStatus};
+use tokio::time::Instant;
 
 /// Maximum number of samples kept: one hour.
 const SAMPLES_MAX: usize = 3600;

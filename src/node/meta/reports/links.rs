@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
 use nodenomad_net::wire::Link;
 
 use super::NodeReports;

@@ -1,16 +1,15 @@
 //! The load reports, which travel in each status report and become the facts of
-//! [`nodenomad_model::balance`], and the planner's notes, which are among the observations of the meta leader.
+//! [`nodenomad_model::schedule::balance`], and the planner's notes, which are among the observations of the meta leader.
 
 use std::collections::BTreeMap;
 
-use tokio::time::Instant;
-
-use nodenomad_model::balance::split_points::{Obstacle, QUANTILES, SplitPoint};
-use nodenomad_model::balance::work::{BUSY, Processors, Work};
-use nodenomad_model::balance::{Facts, NodeFacts, Note, ShardFacts};
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::key::Key;
+use nodenomad_model::schedule::balance::split_points::{Obstacle, QUANTILES, SplitPoint};
+use nodenomad_model::schedule::balance::work::{BUSY, Processors, Work};
+use nodenomad_model::schedule::balance::{Facts, NodeFacts, Note, ShardFacts};
 use nodenomad_net::wire::{BalanceNote, LoadReport, ShardWork, SplitObstacle};
+use tokio::time::Instant;
 
 use super::leaders::LeaderReport;
 use super::load_meter::Reading;

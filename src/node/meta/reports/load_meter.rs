@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nodenomad_machine::process::ProcessorSupply;
-use nodenomad_model::balance::split_points::{KEY_MAX_BYTES, Obstacle};
-use nodenomad_model::balance::work::{self, Work};
 use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::schedule::balance::split_points::{KEY_MAX_BYTES, Obstacle};
+use nodenomad_model::schedule::balance::work::{self, Work};
 use nodenomad_net::wire::{LoadReport, LoadSplitPoint, ProcessorUse, ShardWork, SplitObstacle};
 use nodenomad_replication::replica::Replica;
 use tokio::time::Instant;

@@ -1,11 +1,11 @@
-//! Extracts the inputs of [`nodenomad_model::workload`] from the nodes' status reports.
+//! Extracts the inputs of [`nodenomad_model::schedule::workload`] from the nodes' status reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
-use nodenomad_model::workload::{RegionRates, RoundTrips};
+use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::workload::{RegionRates, RoundTrips};
 use nodenomad_net::wire::NodeStatus;
 
 /// Returns the requests per second for each shard from each region. The last report of a silent node is ignored.

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use nodenomad_model::balance::Note;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::job::JobReason;
-use nodenomad_model::job_summary;
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::jobs::job::JobReason;
+use nodenomad_model::metadata::map::ShardMap;
+use nodenomad_model::reports::job_summary;
+use nodenomad_model::schedule::balance::Note;
 use nodenomad_model::wire::JobRecord;
 use nodenomad_net::wire::ShardJob;
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::latency;
+use nodenomad_model::reports::latency;
 use nodenomad_net::wire::{NodeStatus, ReplicaStatus, ShardLoad};
 
 /// Number of reports kept for each node, at one report per second.

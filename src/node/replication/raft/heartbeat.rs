@@ -19,9 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use nodenomad_model::metadata::config::{HEARTBEAT_MAX_MS, HEARTBEAT_MIN_MS, Settings};
 use tokio::sync::watch;
-
-use nodenomad_model::config::{HEARTBEAT_MAX_MS, HEARTBEAT_MIN_MS, Settings};
 
 use super::distance::Distances;
 

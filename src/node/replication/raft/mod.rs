@@ -83,8 +83,8 @@
 //! - Leadership is transferred only to the chosen replica, and writes wait no longer than the transfer takes:
 //!   guarded by `cluster::balance::outgoing_leader_redirects_requests_to_its_successor`.
 //! - A replica id is allocated once, and is retired when its placement ends: guarded by
-//!   `model::system::tests::counters_never_allocate_an_id_twice`,
-//!   `model::job::membership_change::tests::new_coordinator_completes_job_after_any_crash`.
+//!   `model::metadata::system::tests::counters_never_allocate_an_id_twice`,
+//!   `model::jobs::job::membership_change::tests::new_coordinator_completes_job_after_any_crash`.
 //! - A replica that has served never restarts with empty state under the same id: guarded by
 //!   `cluster::node::a_node_whose_data_is_gone_does_not_start`,
 //!   `cluster::node::a_replica_is_removed_only_once_its_retirement_is_on_this_disk`,

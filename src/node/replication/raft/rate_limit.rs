@@ -11,11 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::metadata::config::Settings;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-
-use nodenomad_model::config::Settings;
 
 /// The longest time that a waiter sleeps before it reads the rate again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

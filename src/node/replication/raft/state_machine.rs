@@ -11,23 +11,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
+use nodenomad_machine::clock::Clock;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_net::fault::{Knob, Point, fault, knob};
+use nodenomad_store::{CommittedEntry, CommittedPayload, Store, StoreError};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
-use crate::stages::EntryTracker;
-use nodenomad_machine::clock::Clock;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Knob, Point, fault, knob};
-use nodenomad_store::{CommittedEntry, CommittedPayload, Store, StoreError};
-
 use super::log::RaftLog;
 use super::types::{
     Entry, LogId, ProposalOutcomes, StoredMembership, Types, log_id_from_wire, log_id_to_wire,
     membership_to_wire, stored_membership,
 };
+use crate::stages::EntryTracker;
 
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 

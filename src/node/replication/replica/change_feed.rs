@@ -1,4 +1,4 @@
-//! Serves the change feed of a shard from one replica; see [`nodenomad_model::feed`].
+//! Serves the change feed of a shard from one replica; see [`nodenomad_model::data::feed`].
 //!
 //! Only changes at or below the resolved timestamp are returned. Any replica can serve the changes that it
 //! has applied, but only the leader can advance the resolved timestamp further. This module does not wait for
@@ -6,9 +6,9 @@
 
 use std::sync::atomic::Ordering;
 
-use nodenomad_model::feed::{ChangePage, VersionPage, VersionQuery};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::{ChangePage, VersionPage, VersionQuery};
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::Consistency;
 use nodenomad_store::{ChangeQuery, StoreError};

@@ -1,17 +1,16 @@
 //! Computes the garbage collection watermark that a leader puts into its entries, from the retention rules
-//! ([`nodenomad_model::retention`]), the holds of backups and jobs, and the change feed requests in progress.
+//! ([`nodenomad_model::shard::retention`]), the holds of backups and jobs, and the change feed requests in progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::sync::watch;
-
-use nodenomad_model::backup::{Holds, ShardHistory};
-use nodenomad_model::config::Settings;
-use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::metadata::backup::{Holds, ShardHistory};
+use nodenomad_model::metadata::config::Settings;
+use nodenomad_model::shard::retention::{HISTORY_FREE_BYTES, retention_ms};
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_store::{Store, StoreStats};
+use tokio::sync::watch;
 
 /// How much history a change feed request can keep. It exceeds the age of the position of a watch on an idle shard, and
 /// stops a series of requests for old changes from preventing garbage collection.
@@ -26,7 +25,7 @@ pub struct HistoryRetention {
 }
 
 impl HistoryRetention {
-    /// Whether deleting an absent key of `store` must write a [`nodenomad_model::delete_record`].
+    /// Whether deleting an absent key of `store` must write a [`nodenomad_model::shard::delete_record`].
     pub fn records_deletes(&self, store: &Store, now_ms: u64) -> bool {
         let holds = self.holds.borrow();
         self.may_lack_holds.load(Ordering::Relaxed)

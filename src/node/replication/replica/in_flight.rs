@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_net::fault::{Knob, knob};
 use tokio::time::Instant;
 
 use crate::raft::distance::LONG_ROUND_TRIP;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ClusterVersion;
-use nodenomad_net::fault::{Knob, knob};
 
 /// With this many entries per round trip, a write waits for its entry for 4% of a round trip on average.
 const ENTRIES_PER_ROUND_TRIP: u32 = 12;

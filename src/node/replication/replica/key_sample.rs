@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::schedule::balance::split_points::Sample;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use nodenomad_model::balance::split_points::Sample;
-use nodenomad_model::key::Key;
 
 /// One key in this many is sampled. The others cost only a counter increment.
 const SAMPLE_INTERVAL: u32 = 8;

@@ -1,4 +1,4 @@
-//! Executes the steps of a linking merge ([`nodenomad_model::link_merge`]) on one node's replicas of the two shards.
+//! Executes the steps of a linking merge ([`nodenomad_model::jobs::link_merge`]) on one node's replicas of the two shards.
 //!
 //! Each step waits for the entries that it needs, so the coordinator never polls. Every step is idempotent and can be
 //! cancelled.
@@ -6,16 +6,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use prost::Message;
-
-use nodenomad_model::evaluate::ShardState;
-use nodenomad_model::link_merge::ReplicaStep;
+use nodenomad_model::jobs::link_merge::ReplicaStep;
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_model::wire::ShardTier;
 use nodenomad_model::wire::entry::Kind;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::LinkRequest;
+use prost::Message;
 
 use super::Replica;
 use super::cleanup::flush_for_merge;

@@ -4,15 +4,14 @@
 //! module does not query the primary shard for the status. The caller does that (`node::txn`) and then
 //! retries.
 
-use tokio::time::Instant;
-
-use nodenomad_model::evaluate::{LockHolder, TxnStatus, part_of};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::TxnId;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::evaluate::{LockHolder, TxnStatus, part_of};
+use nodenomad_model::shard::txn::TxnId;
 use nodenomad_model::wire::{Outcome, Step};
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::Consistency;
+use tokio::time::Instant;
 
 use super::{ReadError, ReadRequest, Replica, WriteError};
 

@@ -3,21 +3,20 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use crate::raft::group::{ConfirmError, Group};
 use nodenomad_machine::clock::Clock;
 use nodenomad_memory_table::{Closed, Policy, Slot, Table, TableBudget};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::wire::MemoryTableStatus;
 use nodenomad_store::Store;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::ReplicaParts;
 use super::read_rounds::ReadRounds;
 use super::reads::ReadError;
+use crate::raft::group::{ConfirmError, Group};
 
 /// An idle table is swept completely in this many calls of [`MemoryTier::sweep`].
 const CALLS_PER_PASS: usize = 30;

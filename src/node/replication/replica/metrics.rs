@@ -2,10 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use prometheus_client::metrics::counter::Counter;
-
 use nodenomad_machine::histogram::Histogram;
-use nodenomad_model::balance::work::Served;
+use nodenomad_model::schedule::balance::work::Served;
+use prometheus_client::metrics::counter::Counter;
 
 /// This many keys in a multi-key write cost as much as one single-key write, measured in CPU time on all
 /// nodes.
@@ -89,7 +88,7 @@ impl ShardMetrics {
         }
     }
 
-    /// The number of reads and writes in each latency bucket of [`nodenomad_model::latency::COARSE`]. Empty
+    /// The number of reads and writes in each latency bucket of [`nodenomad_model::reports::latency::COARSE`]. Empty
     /// if there were no requests.
     pub fn latency_counts(&self) -> Vec<u64> {
         let counts = self.write_seconds.counts().zip(self.read_seconds.counts());

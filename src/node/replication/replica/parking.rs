@@ -9,12 +9,12 @@
 //!
 //! The next request takes a few milliseconds longer. The flusher decides when to release these resources.
 
-use crate::raft::retention::MatchIndexes;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::log_retention::{NeededLog, needed_after};
+use nodenomad_model::schedule::log_retention::{NeededLog, needed_after};
 use nodenomad_store::StoreError;
 
 use super::Replica;
+use crate::raft::retention::MatchIndexes;
 
 impl Replica {
     /// Purges the log entries that are flushed to the shard file, except the last entry of the log. A leader

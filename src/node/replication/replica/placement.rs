@@ -3,25 +3,24 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-use tokio::time::{Instant, timeout};
-
-use crate::raft::group::MembershipError;
-use crate::raft::transfers::{Throttle, TransferProgress};
-use nodenomad_model::balance::boundary::{Boundaries, TOLERANCE_DIVISOR};
-use nodenomad_model::evaluate::{MergeIngest, ShardState};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::sizing;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::schedule::balance::boundary::{Boundaries, TOLERANCE_DIVISOR};
+use nodenomad_model::schedule::sizing;
+use nodenomad_model::shard::evaluate::{MergeIngest, ShardState};
 use nodenomad_model::wire::entry::Kind;
 use nodenomad_model::wire::{self as model_wire, AbortMerge, Freeze, SplitComplete, TakeOver, Verify};
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{self, placement_step::Step};
+use prost::Message;
+use tokio::time::{Instant, timeout};
 
 use super::Replica;
 use super::proposer::WriteError;
 use super::split_point::SplitPoint;
+use crate::raft::group::MembershipError;
+use crate::raft::transfers::{Throttle, TransferProgress};
 
 /// The approximate size of one batch of rows that a merge moves to another shard, in bytes.
 const MERGE_BATCH_BYTES: usize = 1 << 20;

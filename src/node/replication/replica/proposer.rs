@@ -17,7 +17,7 @@
 //! ## Invariants and what guards each
 //!
 //! - Timestamps increase in log order, across all terms: guarded by
-//!   `model::evaluate::tests::stale_out_of_bounds_and_invalid_writes_are_rejected`,
+//!   `model::shard::evaluate::tests::stale_out_of_bounds_and_invalid_writes_are_rejected`,
 //!   `cluster::node::read_at_a_timestamp_is_repeatable_after_a_restart`.
 //! - A read at a timestamp waits for all entries in flight below it: guarded by
 //!   `cluster::proposal_rounds::overlapping_entries_keep_snapshots_and_counts_across_leader_transfers`.
@@ -34,18 +34,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::EntryPayload;
-use prost::Message;
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout};
-
-use crate::raft::group::{ConfirmError, Group, ProposeError};
-use crate::raft::types::decode_entry;
-use crate::stages::{self, EntryTimes};
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::layers::timestamps_of;
-use nodenomad_model::stages::Milestone;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::requests::stages::Milestone;
+use nodenomad_model::shard::layers::timestamps_of;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
 use nodenomad_net::commit_delay::CommitDelay;
@@ -53,12 +45,19 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_store::Store;
 use nodenomad_wal::GroupLog;
+use openraft::EntryPayload;
+use prost::Message;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout};
 
 use super::history_retention::HistoryRetention;
 use super::in_flight::{Flight, InFlight};
 use super::metrics::ReplicaMetrics;
 use super::proposal_slots::ProposalSlots;
 use super::term_clock::TermClock;
+use crate::raft::group::{ConfirmError, Group, ProposeError};
+use crate::raft::types::decode_entry;
+use crate::stages::{self, EntryTimes};
 
 /// Maximum writes queued for one shard's log.
 pub const PROPOSAL_QUEUE_MAX: usize = 8192;
@@ -82,7 +81,7 @@ pub enum WriteError {
     #[error(transparent)]
     Confirm(#[from] ConfirmError),
     #[error("invalid timestamp in the write: {0}")]
-    Clock(#[from] nodenomad_model::time::ClockTooFarAhead),
+    Clock(#[from] nodenomad_model::clock::time::ClockTooFarAhead),
 }
 
 enum Job {

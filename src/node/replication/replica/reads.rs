@@ -44,22 +44,21 @@
 use std::sync::atomic::Ordering;
 
 use futures_util::future::try_join;
-use tokio::time::Instant;
-
-use crate::raft::group::{ConfirmError, ConfirmedLeadership, Wake};
-use crate::stages::{self, Timeline};
-use nodenomad_model::evaluate::{LockHolder, ShardState};
-use nodenomad_model::feed::VersionQuery;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::feed::VersionQuery;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::shard::evaluate::{LockHolder, ShardState};
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::Consistency;
 use nodenomad_store::{ChecksumPage, Projection, ScanOptions, ScanPage, StoreError};
+use tokio::time::Instant;
 
 use super::Replica;
 use super::proposer::WriteError;
+use crate::raft::group::{ConfirmError, ConfirmedLeadership, Wake};
+use crate::stages::{self, Timeline};
 
 /// The consistency requirements of a read.
 #[derive(Clone, Copy, Debug)]
@@ -99,7 +98,7 @@ pub enum ReadError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("invalid read timestamp: {0}")]
-    Clock(#[from] nodenomad_model::time::ClockTooFarAhead),
+    Clock(#[from] nodenomad_model::clock::time::ClockTooFarAhead),
     /// A transaction has locked a requested key. Query its status, and read again.
     #[error("a requested key is locked by transaction {}", .0.id)]
     Locked(Box<LockHolder>),

@@ -7,19 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-
-use crate::raft::group::FIRST_TERM;
-use nodenomad_model::evaluate::{ShardState, SplitChild};
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::key::Key;
+use nodenomad_model::shard::evaluate::{ShardState, SplitChild};
 use nodenomad_model::wire::{self, Outcome, Refusal, Vote, Write};
 use nodenomad_net::error_chain;
 use nodenomad_store::{ChildFile, FILE_NAME, Store, StoreError};
 use nodenomad_wal::{GroupId, GroupState, LogPoint, WalError};
+use tokio::time::Instant;
 
 use super::sole_voter::SoleVoterMarker;
 use super::{Replica, ReplicaError, ReplicaParts, directory};
+use crate::raft::group::FIRST_TERM;
 
 /// The nominal first entry of a child shard. The child's initial file is as of this entry, and its log starts
 /// after it.

@@ -8,11 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_model::data::key::Key;
+use nodenomad_store::Store;
 use tokio::sync::watch;
 use tokio::time::Instant;
-
-use nodenomad_model::key::Key;
-use nodenomad_store::Store;
 
 /// How long a caller waits for the result.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,15 +1,16 @@
-use super::*;
-use crate::raft::runtime;
 use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_machine::wall_clock::SimWallClock;
-use nodenomad_model::evaluate::RULES;
-use nodenomad_model::state::ReplicaState;
+use nodenomad_model::reports::state::ReplicaState;
+use nodenomad_model::shard::evaluate::RULES;
 use nodenomad_model::wire::{Operation, Put, operation};
 use nodenomad_net::identity::Peer;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::sim::SimNet;
 use nodenomad_store::{CommittedEntry, CommittedPayload, MemoryBudget};
 use nodenomad_wal::{LogRecord, WalOptions};
+
+use super::*;
+use crate::raft::runtime;
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 const SHARD: ShardId = ShardId(1);

@@ -86,15 +86,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
-use prost::Message;
-use smallvec::SmallVec;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
-
-use crate::raft::group::{ConfirmedLeadership, Group, LeaderClaim, Voters, Wake};
-use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::config::HEARTBEAT_MAX_MS;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::kind;
@@ -102,8 +95,14 @@ use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::INLINE_MAX_BYTES;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{HeldVote, VoteCheck, VoteCheckReply};
+use parking_lot::Mutex;
+use prost::Message;
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
 
 use super::metrics::ReplicaMetrics;
+use crate::raft::group::{ConfirmedLeadership, Group, LeaderClaim, Voters, Wake};
 
 /// Maximum reads waiting for one shard's next round.
 pub const READERS_MAX: usize = 16_384;

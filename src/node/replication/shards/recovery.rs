@@ -1,4 +1,4 @@
-//! The changes to a node's replicas that the recovery of a shard makes ([`nodenomad_model::recovery`]).
+//! The changes to a node's replicas that the recovery of a shard makes ([`nodenomad_model::jobs::recovery`]).
 //!
 //! The new replica has the marker of a replica that was set aside until its file and its log are durable. No start of
 //! the node can therefore open it too early, and the removal of the marker is its commit point.

@@ -1,6 +1,6 @@
 //! Compares random stacks of runs, with blocks of a few rows, with an ordered map.
 
-use nodenomad_model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+use nodenomad_model::data::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 
 use super::*;
 

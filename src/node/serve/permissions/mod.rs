@@ -5,7 +5,7 @@
 //! unauthenticated peer. That identity accompanies each request. [`nodenomad_net::kind`] has already checked
 //! that this kind of caller can make this kind of call. A member is allowed every request, because it already
 //! holds all data. For a user's request, [`required_permissions`] lists the permissions that it needs, and
-//! [`nodenomad_model::access`] decides whether the user has them.
+//! [`nodenomad_model::metadata::access`] decides whether the user has them.
 //!
 //! No user has a permission for hidden keys, even while permissions are not enforced. Index entries are an exception:
 //! reading them is like reading all rows of their schema, and deleting them is a change of the configuration. So
@@ -22,13 +22,12 @@
 //!   `node::serve::permissions::tests::handler::node_without_metadata_serves_users_only_diagnostics`,
 //!   `cluster::replay::node_without_its_metadata_serves_no_user_until_it_has_replayed_it`.
 
-use crate::meta::view::ClusterMetadata;
-use nodenomad_model::access::{Directory, Permissions, Verb};
-use nodenomad_model::class::{Class, PrefixClass};
-use nodenomad_model::data_job::JobClaim;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::NodeState;
-use nodenomad_model::materialized::target_of_progress;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::materialized::target_of_progress;
+use nodenomad_model::jobs::data_job::JobClaim;
+use nodenomad_model::metadata::access::{Directory, Permissions, Verb};
+use nodenomad_model::metadata::class::{Class, PrefixClass};
+use nodenomad_model::metadata::map::NodeState;
 use nodenomad_model::reason::{REMOVED, fill};
 use nodenomad_model::wire::{
     BackupLog, BackupSchedule, FenceMark, Operation, Owner, Transaction, operation, read_set_entry,
@@ -44,6 +43,7 @@ use nodenomad_schema::index;
 use super::NodeRequestHandler;
 use super::failures::{failure, forbidden, invalid, replaying};
 use super::function_rows::{is_function_row, is_source_range};
+use crate::meta::view::ClusterMetadata;
 
 /// A permission that a request requires. Keys are in their stored form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use nodenomad_model::evaluate::ShardState;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_runs::{BoundedRun, Row, RunError, RunWriter, WriterOptions};
 
 use super::directory::{Reservation, RunDirectory};

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_runs::policy::{Compaction, PartitionStats, Policy, RunSize, Trigger};

@@ -9,16 +9,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
-
 use nodenomad_machine::disk::{Disk, is_out_of_descriptors};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_runs::policy::Policy;
 use nodenomad_runs::{
     CacheOptions, ReadContext, Run, RunCache, RunDescription, RunError, RunSource, RunWriter, WriterOptions,
 };
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::backend::CorruptionFlag;
 use crate::engine::EngineError;

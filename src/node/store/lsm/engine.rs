@@ -7,12 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use prost::Message;
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
-
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Bug, planted};
+use prost::Message;
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::compaction::Compacted;
 use super::directory::RunDirectory;

@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_runs::{

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_runs::policy::Policy;
 use nodenomad_runs::{Direction, LazyVersion, Merge, ReadMode, RunError, Section};
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
 
 /// Timestamps are grouped by their distance from the present, in units of this size.
 const CLASS_UNIT_MS: u64 = 1024;

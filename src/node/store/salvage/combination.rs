@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nodenomad_model::collection::may_have_pages;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::data::collection::may_have_pages;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::{RowKind, Version};
 
 use super::replayed::unknown_key;
 use super::replica::SalvagedStore;

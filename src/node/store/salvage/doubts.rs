@@ -15,12 +15,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nodenomad_model::evaluate::{ApplyError, ShardState, access_kind, part_of};
-use nodenomad_model::fence::number_of;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::layers::timestamps_of;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{KeyAccess, ReadDependency, TxnId};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::shard::evaluate::{ApplyError, ShardState, access_kind, part_of};
+use nodenomad_model::shard::fence::number_of;
+use nodenomad_model::shard::layers::timestamps_of;
+use nodenomad_model::shard::txn::{KeyAccess, ReadDependency, TxnId};
 use nodenomad_model::wire::{self, Identity, Operation, Refusal, entry, outcome, step};
 
 use super::replayed::ReplayedRows;

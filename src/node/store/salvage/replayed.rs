@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use nodenomad_model::evaluate::Rows;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
+use nodenomad_model::shard::evaluate::Rows;
 
 use super::stored::{StoredRows, WINDOW_ROWS, Window, rest_of};
 use crate::engine::EngineError;

@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use prost::Message;
-
 use nodenomad_machine::disk::{Disk, newer_format_error};
-use nodenomad_model::evaluate::{ApplyError, ShardState};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::TxnId;
+use nodenomad_model::shard::evaluate::{ApplyError, ShardState};
+use nodenomad_model::shard::txn::TxnId;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire;
+use prost::Message;
 
 use super::doubts::Doubts;
 use super::replayed::ReplayedRows;

@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use prost::Message;
-use redb::{ReadableDatabase, ReadableTable};
-
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::disk::overlay::overlay_file;
-use nodenomad_model::evaluate::ShardState;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::Version;
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_model::wire::LogId;
 use nodenomad_runs::{Extent, ReadContext, RunSource, SalvagedRun};
+use prost::Message;
+use redb::{ReadableDatabase, ReadableTable};
 
 use crate::backend::CorruptionFlag;
 use crate::database::{CACHE_BYTES, OpenDatabase, catch_corruption, read_header, read_state};

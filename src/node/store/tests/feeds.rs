@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use nodenomad_model::data::feed::{Change, ChangeKind};
 use proptest::prelude::*;
 
 use super::versions::{Model, NAMES, extend, run_step, runtime, step};
 use super::*;
 use crate::feed::EXPIRIES_MAX;
-use nodenomad_model::feed::{Change, ChangeKind};
 
 /// Compares the changes in `range`, up to the highest timestamp, with the model. Returns the timestamp that
 /// the feed reached.

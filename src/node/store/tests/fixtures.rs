@@ -2,8 +2,9 @@
 //!
 //! The files in `tree_files/` are compressed [`Fixture`] messages. `tree_files/README.md` describes each one.
 
+use nodenomad_model::shard::evaluate::to_row;
+
 use super::*;
-use nodenomad_model::evaluate::to_row;
 
 macro_rules! fixtures {
     ($($name:literal),+ $(,)?) => {

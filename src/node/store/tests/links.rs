@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
+use nodenomad_model::jobs::link_merge::begin_entry;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::planted_bug::{Bug, plant, planted};
+use nodenomad_net::rng::Rng;
+
 use super::engines::{
     assert_no_unused_files, compact_any, compact_fully, numbered, put_rows, random_layout, runs_of,
     send_snapshot, simulate, single_stack_layout,
 };
 use super::*;
-use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
-use nodenomad_model::link_merge::begin_entry;
-use nodenomad_net::identity::Secrets;
-use nodenomad_net::planted_bug::{Bug, plant, planted};
-use nodenomad_net::rng::Rng;
 
 const KEYS: usize = 60;
 const BOUNDARY: usize = 30;

@@ -1,9 +1,10 @@
 //! Shard merges: rows are ingested before their keys belong to the absorbing shard, and must survive flushes
 //! and compactions in between.
 
+use nodenomad_model::data::feed::VersionQuery;
+
 use super::engines::compact_fully;
 use super::*;
-use nodenomad_model::feed::VersionQuery;
 
 const ATTEMPT: u64 = 5;
 

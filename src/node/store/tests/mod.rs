@@ -33,16 +33,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::shard::evaluate::RULES;
+use nodenomad_model::wire::{self, Operation, operation};
+use nodenomad_net::exec::Exec;
 use prost::Message;
 
 use super::*;
 use engines::small_layout;
-use nodenomad_model::evaluate::RULES;
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{self, Operation, operation};
-use nodenomad_net::exec::Exec;
 use ram_disk::RamDisk;
 
 const SHARD: ShardId = ShardId(7);

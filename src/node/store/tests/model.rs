@@ -5,16 +5,16 @@
 
 use std::ops::Range;
 
+use nodenomad_model::data::checksum::Checksum;
+use nodenomad_model::data::feed::VersionQuery;
+use nodenomad_model::data::row::Version;
+use nodenomad_net::fault::{Armed, Bug};
+use nodenomad_net::rng::Rng;
 use proptest::prelude::*;
 
 use super::engines::{collect_garbage, compact_any, random_layout, simulate_armed};
 use super::versions::Model;
 use super::*;
-use nodenomad_model::checksum::Checksum;
-use nodenomad_model::feed::VersionQuery;
-use nodenomad_model::row::Version;
-use nodenomad_net::fault::{Armed, Bug};
-use nodenomad_net::rng::Rng;
 
 const SEEDS: Range<u64> = 0..40;
 const STEPS: usize = 60;

@@ -11,7 +11,7 @@ use wire::entry::Kind;
 
 /// The version at which every recorded log ends.
 const LAST_VERSION: u32 = 5;
-/// The rules of `model::evaluate` that depend on a version below 6. `outdated` rejects an entry below the shard's version.
+/// The rules of `model::shard::evaluate` that depend on a version below 6. `outdated` rejects an entry below the shard's version.
 const RULE_NAMES: [&str; 8] = [
     "absolute-expiry",
     "canonical-increment",

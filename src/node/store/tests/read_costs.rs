@@ -1,7 +1,7 @@
 //! What reads cost: the bytes that they read from the disk, and the memory that they hold.
 
 use nodenomad_features::memory::{CountingAllocator, PeakMemory};
-use nodenomad_model::feed::VersionQuery;
+use nodenomad_model::data::feed::VersionQuery;
 use nodenomad_net::rng::Rng;
 
 use super::engines::{numbered, simulate};

@@ -1,12 +1,13 @@
 //! File snapshots, the bounds of a scan page, and the counts that are derived from the memtables.
 
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_net::fault::{Armed, Knob, arm, disarm};
+use nodenomad_net::rng::Rng;
+
 use super::*;
 use crate::lsm::snapshot::RunSnapshot;
 use crate::memtable::Memtable;
 use crate::memtable_stack::MemtableStack;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_net::fault::{Armed, Knob, arm, disarm};
-use nodenomad_net::rng::Rng;
 
 fn user_keys() -> KeyRange {
     KeyRange::new(Key::FIRST_USER, None)

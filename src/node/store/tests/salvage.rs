@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::data::row::{RowKind, Version};
+use nodenomad_model::shard::evaluate::to_row;
+use nodenomad_net::rng::Rng;
+
 use super::engines::{
     compact_any, numbered, put_rows, random_layout, run_files, run_options, simulate, single_stack_layout,
 };
 use super::fixtures::Fixture;
 use super::*;
 use crate::salvage::{Combination, Origin, SalvagedStore};
-use nodenomad_machine::disk::Disk;
-use nodenomad_model::evaluate::to_row;
-use nodenomad_model::row::{RowKind, Version};
-use nodenomad_net::rng::Rng;
 
 /// The keys of the model test.
 const MODEL_KEYS: usize = 80;
@@ -131,7 +132,7 @@ impl Workload {
         let span = KeyRange::new(key(numbered(start)), Some(key(numbered(start + 4))));
         Some(wire::Transaction {
             snapshot: self.log.stamp.0 - self.rng.between(0, 30),
-            relies_on: vec![nodenomad_model::txn::ReadDependency::Span(span).to_wire()],
+            relies_on: vec![nodenomad_model::shard::txn::ReadDependency::Span(span).to_wire()],
             then: self.operations(),
             ..Default::default()
         })

@@ -8,6 +8,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::data::row::Version;
+use nodenomad_net::rng::Rng;
+
 use super::engines::{
     SteppedCompaction, any_compaction, assert_no_unused_files, compact_while_due, random_layout,
     recover_child, send_runs, send_snapshot, simulate_armed, without_faults,
@@ -17,9 +21,6 @@ use super::versions::Model;
 use super::*;
 use crate::engine::load;
 use crate::lsm::snapshot::RunSnapshot;
-use nodenomad_machine::disk::Disk;
-use nodenomad_model::row::Version;
-use nodenomad_net::rng::Rng;
 
 const SEEDS: Range<u64> = 0..30;
 const STEPS: usize = 200;

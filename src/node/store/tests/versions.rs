@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_model::data::feed::Change;
+use nodenomad_model::data::row::{RowKind, Version};
 use proptest::prelude::*;
 
 use super::*;
-use nodenomad_model::feed::Change;
-use nodenomad_model::row::{RowKind, Version};
 
 /// Names that are prefixes of each other, or whose suffix could be mistaken for an encoded timestamp.
 pub(super) const NAMES: [&[u8]; 8] =

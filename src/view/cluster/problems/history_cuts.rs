@@ -1,7 +1,7 @@
-//! Losses of writes that are neither restored nor accepted ([`nodenomad_model::history_cut`]).
+//! Losses of writes that are neither restored nor accepted ([`nodenomad_model::jobs::history_cut`]).
 
-use nodenomad_model::history_cut::{CutCause, HistoryCut, RESTORE_LIMITS};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::jobs::history_cut::{CutCause, HistoryCut, RESTORE_LIMITS};
 
 use super::{Evidence, Problem, ProblemKind, Subject};
 use crate::humanize::datetime;

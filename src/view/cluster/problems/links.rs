@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_model::state::{NodeCondition, ReplicaState};
+use nodenomad_model::reports::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{AddressEvidence, LinkEvidence, NodeEvidence};
 

@@ -21,7 +21,7 @@ pub(crate) mod tokens;
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::state::NodeCondition;
+use nodenomad_model::reports::state::NodeCondition;
 use nodenomad_net::wire::NodeEvidence;
 
 use super::{NodeView, ShardView};

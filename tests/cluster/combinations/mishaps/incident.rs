@@ -11,12 +11,14 @@ use nodenomad_admin::{cuts, jobs};
 use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_backup::log::segment::LogStore;
 use nodenomad_client::{Client, RangeQuery};
-use nodenomad_model::backup::LOG_KEEP_MIN_MS;
-use nodenomad_model::data_job::wire::{Migrate, Range};
-use nodenomad_model::data_job::{DataJob, JobKind, JobOrder, JobRequest, RESTORE_LEASE_MS, range_arguments};
-use nodenomad_model::history_cut::{quoted, subtract};
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::jobs::data_job::wire::{Migrate, Range};
+use nodenomad_model::jobs::data_job::{
+    DataJob, JobKind, JobOrder, JobRequest, RESTORE_LEASE_MS, range_arguments,
+};
+use nodenomad_model::jobs::history_cut::{quoted, subtract};
+use nodenomad_model::metadata::backup::LOG_KEEP_MIN_MS;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_net::wire::{MigrationBegin, admin_request, backup_request};
 use nodenomad_node::incarnation::accept_rollback;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use nodenomad_client::{Client, ErrorOutcome};
-use nodenomad_model::class::Storage;
-use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::metadata::class::Storage;
 use nodenomad_simulation::World;
 use serde_json::json;
 use tokio::time::sleep;

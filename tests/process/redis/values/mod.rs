@@ -5,10 +5,11 @@ mod differential;
 
 use std::collections::BTreeSet;
 
+use nodenomad_client::TRANSACTION_KEYS_MAX;
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
+
 use super::*;
 use crate::support::commands::eventually;
-use nodenomad_client::TRANSACTION_KEYS_MAX;
-use nodenomad_model::key::VALUE_MAX_BYTES;
 
 const OK: &str = r"+OK\r\n";
 

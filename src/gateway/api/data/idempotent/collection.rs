@@ -14,6 +14,11 @@
 
 use std::time::Duration;
 
+use nodenomad_client::Error;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::wire::{self, operation::Change};
+use nodenomad_net::wire::{AcceptResult, AvailableWrite};
 use prost::Message;
 
 use super::{RECORD_TTL, Record, check_key_length, find_record};
@@ -22,11 +27,6 @@ use crate::data::read;
 use crate::data::write::{ConflictRetry, key_dependency};
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
-use nodenomad_client::Error;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{self, operation::Change};
-use nodenomad_net::wire::{AcceptResult, AvailableWrite};
 
 /// How long after its `first_seen` a `WriteId` can be executed. Its record is kept for twice as long.
 pub const WRITE_ID_LIFETIME: Duration = Duration::from_secs(300);

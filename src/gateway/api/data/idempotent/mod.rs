@@ -21,6 +21,14 @@ pub mod collection;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
+use nodenomad_model::clock::time::{CLOCK_BOUND_MS, Timestamp};
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::metadata::class::Classes;
+use nodenomad_model::wire::{self, operation::Change};
+use nodenomad_net::wire::FailureCode;
 use prost::Message;
 
 use super::write::{CANNOT_COMMIT, ConflictRetry, Written, key_dependency, read_set};
@@ -29,14 +37,6 @@ use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, condition::Test, operation::Kind};
-use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
-use nodenomad_model::class::Classes;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
-use nodenomad_model::wire::{self, operation::Change};
-use nodenomad_net::wire::FailureCode;
 
 /// How long a record is kept.
 pub const RECORD_TTL: Duration = Duration::from_secs(24 * 3600);

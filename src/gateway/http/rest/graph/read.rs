@@ -5,6 +5,13 @@
 
 use std::num::NonZeroU32;
 
+use nodenomad_api::data::query::{Warning, check_strict};
+use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
+use nodenomad_graph::{
+    Budget, Direction, EdgeSelection, Filter, GraphError, GraphSnapshot, Limit, OverBudget, Properties,
+    cypher,
+};
+use nodenomad_model::clock::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
@@ -12,13 +19,6 @@ use utoipa::ToSchema;
 use super::model::{EdgeName, GraphEdge, GraphName, GraphVertex, VertexName, open, problem};
 use super::write::properties;
 use crate::rest::query::QueryWarning;
-use nodenomad_api::data::query::{Warning, check_strict};
-use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
-use nodenomad_graph::{
-    Budget, Direction, EdgeSelection, Filter, GraphError, GraphSnapshot, Limit, OverBudget, Properties,
-    cypher,
-};
-use nodenomad_model::time::Timestamp;
 
 /// The memory budget of a read, including its result.
 pub const GRAPH_READ_MAX_BYTES: usize = 16 << 20;

@@ -5,18 +5,18 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use axum::extract::Request;
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-use utoipa::ToSchema;
-
-use super::model::{EdgeName, GraphName, GraphVertex, VertexName, open, problem};
 use nodenomad_api::extract::{BODY_DEFAULT_MAX_BYTES, read_body};
 use nodenomad_api::{Call, Json, Problem, Query};
 use nodenomad_graph::{
     Deletion, Edge, EdgeId, Element, Graph, GraphOptions, Properties, RecordDefaults, Vertex, parse_json,
 };
-use nodenomad_model::text;
+use nodenomad_model::requests::text;
 use nodenomad_operator::Warned;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use utoipa::ToSchema;
+
+use super::model::{EdgeName, GraphName, GraphVertex, VertexName, open, problem};
 
 /// Parsed JSON can be this many times larger than its text.
 const JSON_EXPANSION: usize = 32;

@@ -8,12 +8,12 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::{SortedSet, SortedSetBuilder};
+use nodenomad_model::data::collection::stream::Stream;
+use nodenomad_model::data::collection::{Changes, Collection, CollectionError, End, Pages};
 
 use super::range_removal::{Matches, Removal};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::{SortedSet, SortedSetBuilder};
-use nodenomad_model::collection::stream::Stream;
-use nodenomad_model::collection::{Changes, Collection, CollectionError, End, Pages};
 
 /// Up to this many remaining members are indexed in one step, which avoids a scan of the removed members.
 const INDEXED_AT_ONCE_MAX: u64 = 250_000;

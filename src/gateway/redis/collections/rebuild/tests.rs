@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_model::data::collection::consumer_groups::PendingEntry;
+use nodenomad_model::data::collection::rng::Rng;
+use nodenomad_model::data::collection::stream::Id;
+use nodenomad_model::data::collection::{PageNumber, Sizes};
+
 use super::*;
 use crate::collections::range_removal::ItemSearch;
-use nodenomad_model::collection::consumer_groups::PendingEntry;
-use nodenomad_model::collection::rng::Rng;
-use nodenomad_model::collection::stream::Id;
-use nodenomad_model::collection::{PageNumber, Sizes};
 
 #[derive(Clone, Default)]
 struct Stored {

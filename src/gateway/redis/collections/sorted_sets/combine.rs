@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::dict::Set;
-use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::dict::Set;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
 use nodenomad_resp::number::parse_score;
 use nodenomad_resp::reply::Reply;
 

@@ -4,9 +4,9 @@ pub mod ranges;
 pub mod combine;
 
 use bytes::Bytes;
-use nodenomad_model::collection::rng::Rng;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::{Collection, End};
+use nodenomad_model::data::collection::rng::Rng;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::{Collection, End};
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{

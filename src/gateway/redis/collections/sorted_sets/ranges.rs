@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::Collection;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
 use nodenomad_resp::reply::Reply;
 
 use super::members_reply;

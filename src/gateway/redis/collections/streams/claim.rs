@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Changes, Collection};
+use nodenomad_model::data::collection::consumer_groups::{Group, PendingEntry};
+use nodenomad_model::data::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::{Changes, Collection};
 use nodenomad_resp::number::parse_integer;
 use nodenomad_resp::reply::Reply;
 

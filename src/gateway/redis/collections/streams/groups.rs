@@ -1,9 +1,9 @@
 //! `XGROUP`, and the group lookups and lag arithmetic that the commands for consumer groups share.
 
 use bytes::Bytes;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::consumer_groups::{Consumer, Group};
-use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::Collection;
+use nodenomad_model::data::collection::consumer_groups::{Consumer, Group};
+use nodenomad_model::data::collection::stream::{Id, Stream};
 use nodenomad_resp::reply::Reply;
 
 use super::{parse_id, subcommand_syntax_error};

@@ -1,8 +1,8 @@
 //! `XINFO`: describes a stream, its consumer groups and their consumers.
 
 use bytes::Bytes;
-use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::consumer_groups::{Consumer, Group, PendingEntry};
+use nodenomad_model::data::collection::stream::{Id, Stream};
 use nodenomad_resp::reply::Reply;
 
 use super::groups::{StreamCounters, require_group};

@@ -9,8 +9,8 @@ pub mod claim;
 mod info;
 
 use bytes::Bytes;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::Collection;
+use nodenomad_model::data::collection::stream::{Id, Stream};
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{echoed, integer_arg, is_keyword, syntax_error};

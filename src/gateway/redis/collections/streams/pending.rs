@@ -3,9 +3,9 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::consumer_groups::{ConsumerNumber, Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::Collection;
+use nodenomad_model::data::collection::consumer_groups::{ConsumerNumber, Group, PendingEntry};
+use nodenomad_model::data::collection::stream::{Id, Stream};
 use nodenomad_resp::reply::Reply;
 
 use super::groups::open_group;

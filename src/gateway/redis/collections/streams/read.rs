@@ -1,7 +1,7 @@
 //! `XREAD`: reads the entries after a given ID from each of several streams.
 
 use bytes::Bytes;
-use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::stream::{Id, Stream};
 use nodenomad_resp::reply::Reply;
 
 use super::{entry_reply, parse_id};

@@ -5,9 +5,9 @@
 //! therefore conflict, on any node, and no entry is delivered to two consumers.
 
 use bytes::Bytes;
-use nodenomad_model::collection::Collection;
-use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::Collection;
+use nodenomad_model::data::collection::consumer_groups::{Consumer, Group, PendingEntry};
+use nodenomad_model::data::collection::stream::{Id, Stream};
 use nodenomad_resp::reply::Reply;
 
 use super::groups::{Attempt, DELIVERED_MAX, StreamCounters, open_group};

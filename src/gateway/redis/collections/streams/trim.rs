@@ -1,11 +1,11 @@
 //! Stream trimming, which removes the oldest entries.
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::stream::{Id, Stream};
 
 use super::{NODE_ENTRIES, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword};
 use crate::collections::view::CommandError;
-use nodenomad_model::collection::stream::{Id, Stream};
 
 /// The default maximum number of entries that an approximate trim removes.
 const DEFAULT_TRIM_LIMIT: u64 = 100 * NODE_ENTRIES;

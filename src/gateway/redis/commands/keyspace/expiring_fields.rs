@@ -1,4 +1,4 @@
-//! Hashes with expiring fields ([`nodenomad_model::collection::field_expiry`]) in a transaction.
+//! Hashes with expiring fields ([`nodenomad_model::data::collection::field_expiry`]) in a transaction.
 //!
 //! A transaction must commit before the expiry of each field that its commands have named, as it must for keys. Otherwise
 //! it could renew a field that a reader has already seen expire. The other fields of the hash do not count, because they
@@ -13,16 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_model::data::collection::dict::Hash;
+use nodenomad_model::data::collection::field_expiry::has_expiring_fields;
+use nodenomad_model::data::collection::{Collection, CollectionError, PageNumber, Pages};
+use nodenomad_model::data::key::Key;
 
 use super::{Keyspace, StoredValue};
 use crate::collections::hash_expiry::named_fields;
 use crate::collections::view::MissingRow;
 use crate::command_table::Command;
-use nodenomad_client::Error;
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::field_expiry::has_expiring_fields;
-use nodenomad_model::collection::{Collection, CollectionError, PageNumber, Pages};
-use nodenomad_model::key::Key;
 
 /// The fields that commands have named in hashes with expiring fields.
 #[derive(Default)]

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use nodenomad_client::{Cause, Error, TRANSACTION_MAX_BYTES};
 use nodenomad_gateway::memory::Exhausted;
-use nodenomad_model::collection::{Changes, CollectionError};
+use nodenomad_model::data::collection::{Changes, CollectionError};
 use nodenomad_resp::reply::Reply;
 
 use super::loaded_pages::{LoadedPages, PageError};

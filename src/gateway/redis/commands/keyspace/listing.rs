@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::{Error, ListedKey, RangeQuery, Snapshot};
+use nodenomad_model::data::key::KeyRange;
 
 use super::Keyspace;
-use nodenomad_client::{Error, ListedKey, RangeQuery, Snapshot};
-use nodenomad_model::key::KeyRange;
 
 impl Keyspace {
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {

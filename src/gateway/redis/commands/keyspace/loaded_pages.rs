@@ -6,13 +6,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::{PageNumber, Pages};
+use nodenomad_model::data::key::Key;
 use parking_lot::Mutex;
 
 use crate::memory_usage::KEY_OVERHEAD_BYTES;
-use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
-use nodenomad_model::collection::{PageNumber, Pages};
-use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
 
 /// The number of pages in one read request.
 const REQUEST_PAGES: usize = 512;

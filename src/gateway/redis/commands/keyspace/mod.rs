@@ -2,7 +2,7 @@
 //! commands have buffered.
 //!
 //! A key holds a string or a collection. A collection's row contains its head
-//! ([`nodenomad_model::collection`]) followed by its *generation*, eight bytes that distinguish it from other
+//! ([`nodenomad_model::data::collection`]) followed by its *generation*, eight bytes that distinguish it from other
 //! collections stored under the same key before or after. Its pages are separate rows whose keys include the
 //! generation ([`Key::page`]). So overwriting, deleting or expiring the head row ends the collection. The
 //! remaining pages are unreachable, and [`nodenomad_gateway::page_gc`] garbage-collects them.
@@ -38,11 +38,11 @@ use nodenomad_client::{
 };
 use nodenomad_gateway::Caller;
 use nodenomad_gateway::page_gc::DeadGeneration;
-use nodenomad_model::cluster_time::PendingStep;
-use nodenomad_model::collection::{Kind, PageNumber, field_expiry, may_have_pages};
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::cluster_time::PendingStep;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::{Kind, PageNumber, field_expiry, may_have_pages};
+use nodenomad_model::data::key::{Database, Key, KeyRange};
+use nodenomad_model::data::row::RowKind;
 use nodenomad_net::rng::Rng;
 use nodenomad_resp::reply::Reply;
 use parking_lot::Mutex;

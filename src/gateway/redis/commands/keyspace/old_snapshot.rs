@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Error, FoundRow, Snapshot, Value};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 
 use super::Keyspace;
 use crate::commands::permissions::storage_key;
-use nodenomad_client::{Cause, Error, FoundRow, Snapshot, Value};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 
 /// Rows by key. `None` is a key that is known to be absent.
 pub type Rows = BTreeMap<Key, Option<FoundRow>>;

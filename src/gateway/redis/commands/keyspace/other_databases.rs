@@ -1,10 +1,11 @@
 //! The keys that `MOVE` and `COPY` create in a database other than the transaction's own. They commit with its other
 //! writes. A transaction cannot select another database, so it only ever asks whether such a key exists.
 
-use super::{Keyspace, StoredValue};
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::ReadPurpose;
-use nodenomad_model::key::Key;
+use nodenomad_model::data::key::Key;
+
+use super::{Keyspace, StoredValue};
 
 impl Keyspace {
     /// Whether a key of any database exists.

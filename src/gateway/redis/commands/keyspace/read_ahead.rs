@@ -5,14 +5,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::row::RowKind;
 
 use super::Keyspace;
 use crate::collections::view::AttemptError;
 use crate::collections::{self, CommandContext};
 use crate::command_table::{Command, CommandEntry};
-use nodenomad_client::Error;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 
 /// Each pass descends one level of a collection's tree.
 const PASSES: usize = 3;

@@ -1,5 +1,5 @@
 //! Records the removals that find nothing to remove, while an undo or a restore could still bring their targets back
-//! ([`nodenomad_model::delete_record`]).
+//! ([`nodenomad_model::shard::delete_record`]).
 
 use bytes::Bytes;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_model::data::key::{Database, Key};
 
 use super::{Keyspace, StoredValue};
-use nodenomad_model::key::{Database, Key};
 
 /// An undo log: for each key written since the savepoint, its buffered write at the savepoint.
 #[derive(Default)]

@@ -11,11 +11,11 @@
 //! A script takes longer than a microsecond, so the clock does not run ahead.
 
 use bytes::Bytes;
+use nodenomad_client::Error;
+use nodenomad_model::clock::time::Timestamp;
 
 use super::Keyspace;
 use crate::commands::permissions::storage_key;
-use nodenomad_client::Error;
-use nodenomad_model::time::Timestamp;
 
 impl Keyspace {
     /// Allocates the time of a script, in microseconds since the Unix epoch.

@@ -12,17 +12,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use nodenomad_client::{Cause, Error, ReadOptions, Txn};
+use nodenomad_gateway::page_gc::{self, DeadGeneration};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::{PageNumber, may_have_pages};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 use tokio::time::Instant;
 
 use super::loaded_pages::LoadedPages;
 use super::{Keyspace, StagedGeneration, StoredValue};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
-use nodenomad_client::{Cause, Error, ReadOptions, Txn};
-use nodenomad_gateway::page_gc::{self, DeadGeneration};
-use nodenomad_model::collection::{PageNumber, may_have_pages};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
 
 /// The size of the pages that are staged together. It includes their overhead, and so limits their number too.
 pub const BATCH_BYTES: usize = 4 << 20;

@@ -2,20 +2,20 @@
 //!
 //! A *unit* is what must be atomic: a job, one command of a pipeline, or the command of one blocked client. Once a unit
 //! writes a key that an earlier unit has written, the keyspace logs the writes of each unit. The commit groups the units
-//! into [layers](nodenomad_model::layers), so every snapshot shows the state after some unit.
+//! into [layers](nodenomad_model::shard::layers), so every snapshot shows the state after some unit.
 //!
 //! A unit that cannot have a layer fails with [`Error::Invalid`], and its job then commits alone or command by command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use nodenomad_client::{Cause, Error};
+use nodenomad_model::data::key::Key;
+use nodenomad_model::data::row::RowKind;
 
 use super::savepoint::NestedSavepoint;
 use super::{Keyspace, StoredValue};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
-use nodenomad_client::{Cause, Error};
-use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
 
 /// The maximum size of the logged writes. It includes their overhead, so that they fit in one step of a commit.
 const LOG_MAX_BYTES: usize = 2 << 20;

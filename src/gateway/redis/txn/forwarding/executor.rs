@@ -6,6 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
+use nodenomad_client::{Cause, Error, FinalizedTxn};
+use nodenomad_gateway::{Caller, Host, ReadPurpose};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, Key};
+use nodenomad_model::reason::Reason;
+use nodenomad_net::rng::Rng;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{oneshot, watch};
@@ -24,12 +30,6 @@ use crate::txn::round::{BlockedClient, Round};
 use crate::txn::side_effects::SideEffects;
 use crate::txn::speculation::QueueHistory;
 use crate::txn::wait_queue::POLL_INTERVAL;
-use nodenomad_client::{Cause, Error, FinalizedTxn};
-use nodenomad_gateway::{Caller, Host, ReadPurpose};
-use nodenomad_model::key::{Database, Key};
-use nodenomad_model::reason::Reason;
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::rng::Rng;
 
 /// How long the shard keeps an outcome for an origin that does not report. That origin first has to notice that it gets
 /// no response, and may then try for the whole operation timeout.

@@ -16,15 +16,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join;
+use nodenomad_gateway::Caller;
+use nodenomad_model::data::key::Key;
+use nodenomad_model::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{KeyQueues, QueueTable, WaitMode, WaitQueues, Waiter};
 use crate::txn::barrier::{self, BarrierReply, Condition, Served};
 use crate::txn::remote_waiters::DatabaseKey;
-use nodenomad_gateway::Caller;
-use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
 
 /// A connection waits for blocked clients until this long after its push.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);

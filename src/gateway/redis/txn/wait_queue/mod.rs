@@ -30,11 +30,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::txn::remote_waiters::{Announcement, DatabaseKey, RemoteWaiters, YIELD_TIMEOUT};
 pub use crate::txn::remote_waiters::{REMOTE_KEYS_MAX, REMOTE_KEYS_MAX_BYTES};
-use crate::txn::round::{BlockedClient, ROUND_BYTES, ROUND_CLIENTS, Round};
 use nodenomad_gateway::{CONTROL_MAX_BYTES, Caller, Host};
-use nodenomad_model::key::{Database, KEY_MAX_BYTES, Key};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::{Database, KEY_MAX_BYTES, Key};
 use nodenomad_net::wire::KeyNotice;
+
+use crate::txn::round::{BlockedClient, ROUND_BYTES, ROUND_CLIENTS, Round};
 
 /// The interval at which keys with waiters are polled and announced again.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(10);

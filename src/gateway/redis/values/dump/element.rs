@@ -6,17 +6,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::consumer_groups::PendingEntry;
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::{Changes, Collection, End, Kind};
+use nodenomad_model::data::key::VALUE_MAX_BYTES;
 
 use super::rdb::{malformed, require};
 use crate::collections::view::{CommandError, KeyContent, KeyRow, WriteBuffer};
 use crate::error_replies::TOO_LONG;
-use nodenomad_model::collection::consumer_groups::PendingEntry;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Changes, Collection, End, Kind};
-use nodenomad_model::key::VALUE_MAX_BYTES;
 
 /// A part of a value. Times are milliseconds since the Unix epoch. A stream has its entries, then its counters, and
 /// then each group before the consumers and pending entries of that group.

@@ -1,15 +1,15 @@
 //! Serializes a value as a `DUMP` payload.
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::Kind;
+use nodenomad_model::data::collection::dict::{Hash, Set};
+use nodenomad_model::data::collection::field_expiry::has_expiring_fields;
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
 
 use super::rdb::{self, Writer};
 use super::{groups, stream};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
-use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::field_expiry::has_expiring_fields;
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
 
 /// `content` is the content of the key's row.
 pub fn payload(key: &Bytes, content: KeyContent, keys: &WriteBuffer) -> Result<Bytes, CommandError> {

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::consumer_groups::{Consumer, Group, PendingEntry};
+use nodenomad_model::data::collection::stream::{Id, Stream};
 
 use super::element::{Element, Pending};
 use super::input::Input;
 use super::rdb::{self, Reader, Writer, malformed, require};
 use crate::collections::view::CommandError;
-use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
-use nodenomad_model::collection::stream::{Id, Stream};
 
 /// Stands for an unknown number of entries read, and for a consumer that has never been active.
 const UNKNOWN: u64 = u64::MAX;

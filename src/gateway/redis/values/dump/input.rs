@@ -1,12 +1,12 @@
 //! The state of decoding one value: where its bytes come from, and where its elements go.
 
 use bytes::Bytes;
+use nodenomad_model::data::collection::stream::Id;
 
 use super::element::Element;
 use super::rdb::Reader;
 use crate::collections::view::CommandError;
 use crate::values::budget::Budget;
-use nodenomad_model::collection::stream::Id;
 
 /// A reader of [`super::packed`].
 pub type Unpack = fn(Bytes, &mut Budget) -> Result<Vec<Bytes>, CommandError>;

@@ -17,7 +17,7 @@ pub(crate) mod paged;
 pub mod fuzzing;
 
 use bytes::Bytes;
-use nodenomad_model::cluster_time::PendingStep;
+use nodenomad_model::clock::cluster_time::PendingStep;
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{integer_arg, syntax_error};

@@ -3,18 +3,20 @@
 use std::io;
 
 use bytes::Bytes;
+use nodenomad_client::types::LoadedKey;
+use nodenomad_client::{Cause, Error};
+use nodenomad_model::data::collection::consumer_groups::{ConsumerNumber, Group};
+use nodenomad_model::data::collection::dict::Hash;
+use nodenomad_model::data::collection::elements::{self, Element, Elements, PageBounds, Selection};
+use nodenomad_model::data::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::{
+    Collection, CollectionError, Kind, Pages, field_expiry, may_have_pages,
+};
+use nodenomad_model::data::row::RowKind;
 
 use super::file::FileWriter;
 use super::packed::{AmbiguousLength, BackLength};
 use super::{groups, rdb, stream};
-use nodenomad_client::types::LoadedKey;
-use nodenomad_client::{Cause, Error};
-use nodenomad_model::collection::consumer_groups::{ConsumerNumber, Group};
-use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::elements::{self, Element, Elements, PageBounds, Selection};
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Collection, CollectionError, Kind, Pages, field_expiry, may_have_pages};
-use nodenomad_model::row::RowKind;
 
 /// A part ends at this size, or (below) with this many elements.
 const PART_BYTES: u64 = 4 << 20;

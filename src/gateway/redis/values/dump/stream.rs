@@ -6,7 +6,7 @@
 //! number of elements that it took.
 
 use bytes::Bytes;
-use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::data::collection::stream::{Id, Stream};
 use nodenomad_resp::number::parse_integer;
 
 use super::element::Element;

@@ -6,8 +6,8 @@ mod shape;
 mod search;
 
 use bytes::Bytes;
-use nodenomad_model::collection::rng::Rng;
-use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::rng::Rng;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
 use nodenomad_resp::reply::Reply;
 
 use crate::collections::arguments::{is_keyword, syntax_error};

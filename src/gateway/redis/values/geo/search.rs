@@ -2,7 +2,7 @@
 //! nine cells around its center.
 
 use bytes::Bytes;
-use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::data::collection::sorted_set::SortedSet;
 use nodenomad_resp::number::parse_score;
 use nodenomad_resp::reply::Reply;
 

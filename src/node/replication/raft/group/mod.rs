@@ -20,6 +20,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::reports::state::ReplicaState;
+use nodenomad_model::wire;
+use nodenomad_net::compile_once;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_store::Store;
+use nodenomad_wal::NoHeadroom;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
@@ -28,16 +36,6 @@ use openraft::{ChangeMembers, Config, ReadPolicy, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-
-use crate::stages::EntryTracker;
-use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::state::ReplicaState;
-use nodenomad_model::wire;
-use nodenomad_net::compile_once;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::fault::{Knob, knob};
-use nodenomad_store::Store;
-use nodenomad_wal::NoHeadroom;
 
 use super::commit_update::NextEntry;
 use super::log::RaftLog;
@@ -49,7 +47,7 @@ use super::types::{
     MemberNode, Proposal, ProposalOutcomes, StoredMembership, Types, Vote, log_id_from_wire,
     membership_to_wire, term_leader,
 };
-
+use crate::stages::EntryTracker;
 use claim::AbandonedProposals;
 pub use claim::{LeaderClaim, Voters, Wake};
 use early_election::EarlyElection;
@@ -611,8 +609,9 @@ fn confirm_error(error: RaftError<Types, LinearizableReadError<Types>>) -> Confi
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::metadata::config::{HEARTBEAT_MAX_MS, HEARTBEAT_MIN_MS};
+
     use super::*;
-    use nodenomad_model::config::{HEARTBEAT_MAX_MS, HEARTBEAT_MIN_MS};
 
     /// openraft checks that the interval, the skip and one tick total less than the election timeout.
     #[test]

@@ -3,15 +3,15 @@
 mod handler;
 
 use bytes::Bytes;
-use prost::Message;
-
-use super::*;
-use nodenomad_model::access::{BUILT_IN, Rule, built_in};
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::metadata::access::{BUILT_IN, Rule, built_in};
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{
     AccessRecord, Condition, Delete, Get, Increment, Put, ReadSetEntry, Span, UserRecord, Write, condition,
 };
 use nodenomad_net::wire;
+use prost::Message;
+
+use super::*;
 
 fn key(name: &str) -> Bytes {
     Key::from_name(name.as_bytes()).unwrap().to_bytes()

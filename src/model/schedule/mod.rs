@@ -1,0 +1,26 @@
+//! Scheduling decisions: where replicas and leaders belong, and when shards are split and merged.
+//!
+//! | decision | modules |
+//! |---|---|
+//! | the target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number |
+//! | the next change of replicas | [`placement`], and [`balance`] for load and size; [`forecast`] predicts the effects |
+//! | leaders | [`leadership`], [`fitness`] and [`workload`] |
+//! | splits and merges | [`sizing`]; [`shard_size`] and [`log_retention`] have the limits of large shards |
+//! | the tier of idle shards | [`tiering`] |
+//! | which nodes can join or leave | [`formation`] and [`membership`] |
+
+pub mod ring;
+pub mod assign;
+pub mod voters;
+pub mod shard_size;
+pub mod log_retention;
+pub mod placement;
+pub mod fitness;
+pub mod leadership;
+pub mod workload;
+pub mod sizing;
+pub mod tiering;
+pub mod membership;
+pub mod formation;
+pub mod forecast;
+pub mod balance;

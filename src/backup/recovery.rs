@@ -38,9 +38,9 @@ use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::shard::txn::TxnId;
 use nodenomad_net::error_chain;
-use nodenomad_node::salvage::{Flaw, OfflineNode, SalvageError, SalvagedReplica};
 use nodenomad_node::serve::catalog::recovered_value;
 use nodenomad_node::serve::function_rows::{catalog_key, source_ranges};
+use nodenomad_node::upkeep::salvage::{Flaw, OfflineNode, SalvageError, SalvagedReplica};
 use nodenomad_store::salvage::{Combination, Origin, collection_span, is_paged};
 use nodenomad_store::{ScanPage, StoreError};
 

@@ -3,7 +3,7 @@
 //! Each node logs the requests that it received. This command merges the logs by time.
 
 use nodenomad_model::wording;
-use nodenomad_node::audit::READ_LINES_MAX;
+use nodenomad_node::features::audit::READ_LINES_MAX;
 use nodenomad_view::audit::{self, MergedLog};
 use nodenomad_view::escape;
 use serde_json::Value;

@@ -15,7 +15,7 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use nodenomad_client::private_file;
 use nodenomad_net::exec::Exec;
-use nodenomad_node::server::HTTP_ADDRESS_FILE;
+use nodenomad_node::run::server::HTTP_ADDRESS_FILE;
 use nodenomad_view::escape;
 use serde::Serialize;
 use tokio::net::TcpStream;

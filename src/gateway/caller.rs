@@ -21,7 +21,7 @@ use nodenomad_net::wire::{
     AcceptRequest, AcceptResult, AvailableWrite, Failure, FailureCode, ListenersReply, OnBehalfOf,
     OutboxRequest, outbox_request, request,
 };
-use nodenomad_node::audit::AuditOutcome;
+use nodenomad_node::features::audit::AuditOutcome;
 use nodenomad_node::meta::token_use::TokenHold;
 use nodenomad_node::serve::{GatewayCaller, NodeRequestHandler, ReadPurpose, RequiredPermission};
 

@@ -5,8 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use nodenomad_node::pubsub::{PubSub, Subscriber};
+use nodenomad_node::features::pubsub::{PubSub, Subscriber};
 
 const RESERVED_PREFIX: &[u8] = b"_/\0";
 const SHARD_PREFIX: &[u8] = b"_/\0shard/";

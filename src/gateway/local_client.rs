@@ -13,8 +13,8 @@ use nodenomad_net::compile_once;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{Failure, Reply, Request, RequestContext, request};
+use nodenomad_node::run::server::NodeHandle;
 use nodenomad_node::serve::NodeRequestHandler;
-use nodenomad_node::server::NodeHandle;
 
 /// The delay between connection attempts.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);

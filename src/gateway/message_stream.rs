@@ -19,9 +19,9 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use nodenomad_model::data::key::Key;
 use nodenomad_model::metadata::access::Verb;
-use nodenomad_node::pubsub::{CHANNEL_MAX_BYTES, CHANNELS_MAX, Delivery};
+use nodenomad_node::features::pubsub::{CHANNEL_MAX_BYTES, CHANNELS_MAX, Delivery};
+use nodenomad_node::run::server::NodeHandle;
 use nodenomad_node::serve::RequiredPermission;
-use nodenomad_node::server::NodeHandle;
 use tokio::sync::{Notify, mpsc};
 
 use super::caller::Caller;

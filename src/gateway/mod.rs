@@ -71,9 +71,11 @@ pub use subscription::{SubscribeError, Subscription};
 
 // Plain data and limits of the node, which grant no access to it.
 pub use nodenomad_machine::process::{cpu_times, usage};
-pub use nodenomad_node::authentication::{AuthError, PresentedSecret};
-pub use nodenomad_node::http_metrics::HttpMetrics;
+pub use nodenomad_node::counters::http_metrics::HttpMetrics;
+pub use nodenomad_node::counters::redis_metrics::{CommandKind, RedisMetrics};
+pub use nodenomad_node::features::authentication::{AuthError, PresentedSecret};
+pub use nodenomad_node::features::pubsub::{
+    CHANNEL_MAX_BYTES, CONTROL_MAX_BYTES, Delivery, MESSAGE_MAX_BYTES,
+};
 pub use nodenomad_node::meta::controller::scripts::SCRIPT_MAX_BYTES;
-pub use nodenomad_node::pubsub::{CHANNEL_MAX_BYTES, CONTROL_MAX_BYTES, Delivery, MESSAGE_MAX_BYTES};
-pub use nodenomad_node::redis_metrics::{CommandKind, RedisMetrics};
 pub use nodenomad_node::serve::{ReadPurpose, RequiredPermission};

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_node::metadata_view::ClusterMetadata;
 
 use super::caller::Caller;
-use nodenomad_node::meta::view::ClusterMetadata;
 
 /// The writers that have joined one commit.
 pub struct SharedWrites {

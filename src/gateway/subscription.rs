@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_node::features::pubsub::{Delivery, Subscriber, SubscriptionLimit};
+use nodenomad_node::metadata_view::ClusterMetadata;
 use tokio::sync::{Notify, watch};
 
 use super::caller::{Caller, Denied};
 use super::channels::{is_reserved, shard_channel_name};
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::pubsub::{Delivery, Subscriber, SubscriptionLimit};
 
 /// The subscriptions of one connection. Dropping this value ends them all.
 pub struct Subscription {

@@ -21,7 +21,7 @@ use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
     AcceptRequest, AcceptResult, AcceptState, AvailableWrite, Failure, FailureCode, LaneOperation,
 };
-use nodenomad_node::meta::view::ClusterMetadata;
+use nodenomad_node::metadata_view::ClusterMetadata;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};

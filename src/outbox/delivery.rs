@@ -13,7 +13,7 @@ use nodenomad_model::shard::txn::HORIZON_MS;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{DeadLetterReason, LaneLength};
-use nodenomad_node::worker::WorkerError;
+use nodenomad_node::run::worker::WorkerError;
 use tokio::time::{sleep, timeout};
 
 use crate::keys;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nodenomad_client::Error;
 use nodenomad_model::data::row::RowKind;
-use nodenomad_node::worker::WorkerError;
+use nodenomad_node::run::worker::WorkerError;
 use tokio::time::sleep;
 
 use crate::state::Outbox;

@@ -20,10 +20,10 @@ use nodenomad_net::wire::{
     AcceptResult, AvailableWrite, ClassChange, Failure, FailureCode, LaneHeader, LaneLength, OutboxReply,
     OutboxStatus,
 };
-use nodenomad_node::meta::view::ClusterMetadata;
+use nodenomad_node::metadata_view::ClusterMetadata;
 use nodenomad_node::outbox::OutboxService;
-use nodenomad_node::server::NodeHandle;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::run::server::NodeHandle;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, mpsc};
 use tokio::time::Instant;

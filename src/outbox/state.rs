@@ -11,7 +11,7 @@ use nodenomad_model::wire::Owner;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::LaneCopy;
 use nodenomad_node::outbox::OutboxLink;
-use nodenomad_node::server::NodeHandle;
+use nodenomad_node::run::server::NodeHandle;
 use nodenomad_replication::replica::Replica;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};

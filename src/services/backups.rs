@@ -32,8 +32,8 @@ use nodenomad_net::containment::OnPanic;
 use nodenomad_net::wire::backup_request::Body;
 use nodenomad_node::meta::controller::backups::LocationProbe;
 use nodenomad_node::meta::controller::owners::Work;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::Context;

@@ -7,10 +7,10 @@ use nodenomad_client::error::{describe_step, without_outcome};
 use nodenomad_gateway::local_client;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::rng::Rng;
-use nodenomad_node::class_activity::ClassActivity;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::server::NodeHandle;
-use nodenomad_node::worker::WorkerError;
+use nodenomad_node::counters::class_activity::ClassActivity;
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::server::NodeHandle;
+use nodenomad_node::run::worker::WorkerError;
 use tokio::sync::OnceCell;
 
 /// A node and its in-process client. Clones share the client.

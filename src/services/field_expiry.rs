@@ -24,8 +24,8 @@ use nodenomad_model::data::collection::{Changes, Collection, CollectionError, Pa
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::RowKind;
 use nodenomad_model::wire::Owner;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use tokio::time::timeout;
 
 use crate::context::{Context, request_failed};

@@ -4,16 +4,16 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::context::Context;
 use nodenomad_client::Error;
-use nodenomad_node::cluster_summary::ClusterSummary;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::counters::cluster_summary::ClusterSummary;
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use nodenomad_view::capacity::{self, Trends};
 use nodenomad_view::cluster::problems::ProblemKind;
 use nodenomad_view::observation;
+use tokio::time::Instant;
+
+use crate::context::Context;
 
 /// Shorter than the usual interval between scrapes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

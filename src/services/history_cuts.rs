@@ -10,8 +10,8 @@ use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::jobs::history_cut::{CutCause, HistoryCut};
 use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_model::wire::Owner;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use nodenomad_sql::views::Maintainer;
 
 use crate::context::{Context, request_failed};

@@ -1,6 +1,6 @@
 //! # Background services of a node
 //!
-//! Each service is a [`nodenomad_node::worker::Worker`] that acts with the node's privileges. `nomad serve` and the
+//! Each service is a [`nodenomad_node::run::worker::Worker`] that acts with the node's privileges. `nomad serve` and the
 //! simulation both start them with [`start`].
 //!
 //! | module | tasks | where they run |
@@ -40,10 +40,11 @@ pub mod shutdown_wait;
 
 pub use backups::OpenRepository;
 
-use context::Context;
 use nodenomad_net::rng::Rng;
-use nodenomad_node::server::NodeHandle;
-use nodenomad_node::worker;
+use nodenomad_node::run::server::NodeHandle;
+use nodenomad_node::run::worker;
+
+use context::Context;
 
 /// The services to run. A server runs all of them, and a simulation may leave some out.
 #[derive(Clone, Default)]

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use crate::context::Context;
 use nodenomad_client::schema::{StoredSchema, UnfinishedMigration};
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
+
+use crate::context::Context;
 
 /// How often the progress rows of migrations are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

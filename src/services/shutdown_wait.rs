@@ -30,7 +30,7 @@ use nodenomad_client::Client;
 use nodenomad_gateway::local_client;
 use nodenomad_model::reports::can_stop::{Intent, check_signaled};
 use nodenomad_net::rng::Rng;
-use nodenomad_node::server::NodeHandle;
+use nodenomad_node::run::server::NodeHandle;
 use nodenomad_view::can_stop::{REPEAT_INTERVAL, causes, fetch};
 use tokio::time::{sleep, timeout};
 

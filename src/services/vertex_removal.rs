@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::context::{Context, request_failed};
 use nodenomad_graph::{Graph, GraphError};
 use nodenomad_model::wire::{BackupRunKind, BackupRunState};
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
+
+use crate::context::{Context, request_failed};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 

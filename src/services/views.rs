@@ -7,16 +7,17 @@
 
 use std::time::Duration;
 
-use crate::context::{Context, request_failed};
 use nodenomad_backup::history_hold::HistoryHoldGuard;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::wire::Owner;
 use nodenomad_net::wire::ViewRecord;
 use nodenomad_node::meta::controller::owners::Work;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::Maintainer;
+
+use crate::context::{Context, request_failed};
 
 pub struct Views(pub Context);
 

@@ -8,13 +8,12 @@ use futures_util::FutureExt;
 use futures_util::future::{join_all, select_all};
 use nodenomad_client::Client;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, admin_request};
-use nodenomad_node::incarnation::IncarnationError;
+use nodenomad_node::liveness::incarnation::IncarnationError;
 use nodenomad_node::readiness::Readiness;
-use nodenomad_node::running::{NodeError, StopReason};
-use tokio::time::{sleep, timeout};
-
+use nodenomad_node::run::running::{NodeError, StopReason};
 use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, for_first, for_seeds};
+use tokio::time::{sleep, timeout};
 
 const KEY: &[u8] = b"a";
 /// Time allowed for a node to find out that it must stop.

@@ -9,12 +9,11 @@ use futures_util::future::join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_net::wire::{AwaitLeader, GatewayCall};
-use nodenomad_node::failover::WAITERS_MAX;
-use prost::Message;
-use tokio::time::{Instant, sleep, timeout};
-
+use nodenomad_node::liveness::failover::WAITERS_MAX;
 use nodenomad_simulation::wire_client::{WireClient, prepare};
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
 
 const ALL: [ShardId; 4] = [ShardId::META, ShardId(1), ShardId(2), ShardId(3)];
 /// The shard of the key `a`. The keys `k` and `z` are in the next two.

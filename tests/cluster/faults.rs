@@ -11,7 +11,7 @@ use std::time::Duration;
 use nodenomad_model::id::ShardId;
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
-use nodenomad_node::running::NodeError;
+use nodenomad_node::run::running::NodeError;
 use nodenomad_simulation::trace::first_difference;
 use nodenomad_simulation::{Ledger, SEEDED, UNSEEDED, World, for_first, for_seeds, run};
 use nodenomad_store::FILE_NAME;

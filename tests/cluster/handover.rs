@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nodenomad_model::id::ShardId;
-use nodenomad_node::node_heartbeat::SILENT_AFTER;
+use nodenomad_node::liveness::node_heartbeat::SILENT_AFTER;
 use nodenomad_replication::replica::LEADER_TRANSFER_TIMEOUT;
 use nodenomad_simulation::for_seeds;
 use tokio::time::Instant;

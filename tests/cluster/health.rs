@@ -5,16 +5,15 @@ use std::time::Duration;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_net::wire::{MonitorRequest, Request, RequestContext, StatusRequest, reply, request};
-use nodenomad_node::http::ProbedNode;
-use nodenomad_node::isolation::ISOLATED_AFTER;
+use nodenomad_node::liveness::isolation::ISOLATED_AFTER;
 use nodenomad_node::readiness::Readiness;
+use nodenomad_node::run::http::ProbedNode;
 use nodenomad_services::Services;
+use nodenomad_simulation::{World, for_first, for_seeds};
 use nodenomad_view::cluster::SILENT_AFTER_MS;
 use nodenomad_view::observation::{self, LeaderWait, Observed};
 use nodenomad_view::probe;
 use tokio::time::{Instant, sleep};
-
-use nodenomad_simulation::{World, for_first, for_seeds};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const NODES_DOWN: &str = r#"nodenomad_cluster_problems{kind="node_down"}"#;

@@ -9,7 +9,7 @@ use nodenomad_machine::member::{Member, Seed};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_net::wire::JoinRequest;
 use nodenomad_node::readiness::Readiness;
-use nodenomad_node::running::{Node, NodeDeps};
+use nodenomad_node::run::running::{Node, NodeDeps};
 use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, for_seeds};
 use nodenomad_view::cluster::Health;

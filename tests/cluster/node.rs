@@ -25,7 +25,7 @@ use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, Peer, Transport};
 use nodenomad_net::wire::{self, Append, AppendReply, PeerFailureCode, append_reply};
 use nodenomad_node::meta::metadata::MetadataBatch;
-use nodenomad_node::running::{NodeError, StopReason};
+use nodenomad_node::run::running::{NodeError, StopReason};
 use nodenomad_replication::raft::types::{log_id, vote_from_wire};
 use nodenomad_replication::replica::{ReadRequest, WriteError, directory};
 use nodenomad_simulation::machine::{EXEC, MEMORY_RELEASES};

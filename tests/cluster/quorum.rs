@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::Vote;
-use nodenomad_node::http::readiness;
+use nodenomad_node::run::http::readiness;
 use nodenomad_replication::raft::types::{log_id, vote_from_wire};
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 use nodenomad_wal::GroupId;

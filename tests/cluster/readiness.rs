@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use nodenomad_model::id::ShardId;
-use nodenomad_node::catch_up::STALL_TIMEOUT;
+use nodenomad_node::liveness::catch_up::STALL_TIMEOUT;
 use nodenomad_node::readiness::{Readiness, Reason};
-use tokio::time::{Instant, sleep, timeout};
-
 use nodenomad_simulation::{World, for_first, for_seeds};
+use tokio::time::{Instant, sleep, timeout};
 
 const USER_SHARDS: [ShardId; 3] = [ShardId(1), ShardId(2), ShardId(3)];
 /// Long enough for elections, and shorter than the time after which a shard is no longer waited for.

@@ -10,7 +10,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::metadata::locality::Locality;
 use nodenomad_model::schedule::placement::{Liveness, is_uneven};
 use nodenomad_net::transport::{Address, Peer};
-use nodenomad_node::running::{Node, NodeDeps};
+use nodenomad_node::run::running::{Node, NodeDeps};
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::{Ledger, World, for_seeds};
 use tokio::time::{Instant, sleep};

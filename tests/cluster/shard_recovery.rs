@@ -20,7 +20,7 @@ use nodenomad_model::shard::txn::{TransactionName, TxnId};
 use nodenomad_model::wire::{Refusal, Write, outcome};
 use nodenomad_net::fault::{Armed, Knob, arm};
 use nodenomad_net::wire::{RecoveryPhase, ShardSplit, admin_request};
-use nodenomad_node::running::StopReason;
+use nodenomad_node::run::running::StopReason;
 use nodenomad_replication::replica::directory;
 use nodenomad_simulation::indexes::{Comparison, compare_indexes};
 use nodenomad_simulation::machine::EXEC;

@@ -6,7 +6,7 @@ use nodenomad_client::{Client, TraceParent};
 use nodenomad_net::fault::{Armed, Point, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{SlowQuery, SlowRequest};
-use nodenomad_node::slow_log::{LINES_PER_SECOND_MAX, RECORDS_MAX};
+use nodenomad_node::counters::slow_log::{LINES_PER_SECOND_MAX, RECORDS_MAX};
 use nodenomad_simulation::log_capture::LogCapture;
 use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::time::sleep;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use nodenomad_machine::disk::sim::PowerLoss;
 use nodenomad_machine::member::Member;
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_node::running::NodeError;
+use nodenomad_node::run::running::NodeError;
 use nodenomad_replication::replica::{ReplicaError, directory, is_sole_voter};
 use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};

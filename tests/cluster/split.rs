@@ -20,7 +20,7 @@ use nodenomad_net::wire::placement_step::Step;
 use nodenomad_net::wire::{
     MigrationBegin, MigrationList, PlacementStep, Prepare, Request, ShardSplit, WriteRequest, request,
 };
-use nodenomad_node::running::StopReason;
+use nodenomad_node::run::running::StopReason;
 use nodenomad_node::serve::RANGE_MOVE_WAITERS_MAX;
 use nodenomad_replication::raft::group::FIRST_TERM;
 use nodenomad_replication::replica::{Replica, directory};

@@ -11,7 +11,7 @@ use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::identity::JoinToken;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{JoinReply, JoinRequest, TokenNew, UpgradeRequest, UpgradeRequestKind};
-use nodenomad_node::running::{NodeError, StopReason};
+use nodenomad_node::run::running::{NodeError, StopReason};
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 use nodenomad_wal::WalError;
 use prost::Message;

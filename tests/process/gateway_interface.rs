@@ -15,7 +15,7 @@ use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{AccessRequest, AccessRescue, RolePut, UserAdd, UserGrant, admin_request};
-use nodenomad_node::server::{InitMode, Server, ServerOptions};
+use nodenomad_node::run::server::{InitMode, Server, ServerOptions};
 
 async fn admin_call(caller: &Caller, body: Body) -> Result<(), Error> {
     let request = admin_request::Body::Access(AccessRequest { body: Some(body) });

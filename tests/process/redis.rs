@@ -32,13 +32,14 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use nodenomad_net::rng::Rng;
+use nodenomad_node::features::pubsub::MESSAGE_MAX_BYTES;
+use nodenomad_redis::connection::multi::{QUEUED_MAX, WATCHED_MAX};
+use nodenomad_redis::memory_usage::READ_MAX_BYTES;
+
 use crate::support::commands::eventually;
 use crate::support::stalls::repeat_if_stalled;
 use crate::support::{Cluster, free_port, read_uninterrupted};
-use nodenomad_net::rng::Rng;
-use nodenomad_node::pubsub::MESSAGE_MAX_BYTES;
-use nodenomad_redis::connection::multi::{QUEUED_MAX, WATCHED_MAX};
-use nodenomad_redis::memory_usage::READ_MAX_BYTES;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_machine::disk::sim::{DiskOp, PowerLoss};
-use nodenomad_node::running::NodeError;
+use nodenomad_node::run::running::NodeError;
 use nodenomad_store::FILE_NAME;
 use tokio::time::timeout;
 

@@ -30,7 +30,7 @@ use nodenomad_machine::disk::sim::SimDisk;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::wire;
-use nodenomad_node::salvage::log_options;
+use nodenomad_node::upkeep::salvage::log_options;
 use nodenomad_replication::replica::{Replica, directory, is_sole_voter};
 use nodenomad_simulation::World;
 use nodenomad_simulation::machine::Machine;

@@ -11,7 +11,7 @@ use nodenomad_client::Client;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::scrub_step::Action;
 use nodenomad_net::wire::{Integrity, ScrubPosition, ScrubStep};
-use nodenomad_node::running::Node;
+use nodenomad_node::run::running::Node;
 use nodenomad_replication::replica::Replica;
 use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, run_layout};

@@ -1,7 +1,7 @@
 //! Scenarios about timestamps and clocks. Each runs the exact sequence of events that exposes one planted
 //! bug.
 //!
-//! *A snapshot timestamp requested with a stale shard map* (the rule is in `src/node/txn/time.rs`): the meta
+//! *A snapshot timestamp requested with a stale shard map* (the rule is in `src/node/features/txn/time.rs`): the meta
 //! shard has fewer voters than every map says, and two of them continue without the others. The remaining
 //! nodes form a majority according to the map, but none of them has seen the last write.
 //!

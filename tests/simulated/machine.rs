@@ -24,7 +24,7 @@ use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::transport::sim::SimNet;
-use nodenomad_node::running::{Node, NodeDeps, NodeError};
+use nodenomad_node::run::running::{Node, NodeDeps, NodeError};
 use nodenomad_services::Services;
 use nodenomad_store::{MemoryBudget, RUN_SUFFIX, RunLayout, RunOptions, StoreOptions};
 use nodenomad_wal::{BALLAST_PIECES, WalError, WalOptions};

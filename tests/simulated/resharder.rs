@@ -79,8 +79,9 @@ impl Resharder {
                 let running =
                     (0..world.count()).map(|n| world.machine(n)).filter(|machine| machine.is_running());
                 let nodes: Vec<_> = running.map(|machine| machine.node()).collect();
-                let busy =
-                    |node: &nodenomad_node::running::Node| node.view.current().map.jobs().next().is_some();
+                let busy = |node: &nodenomad_node::run::running::Node| {
+                    node.view.current().map.jobs().next().is_some()
+                };
                 let children = nodes.iter().flat_map(|node| node.shards.all().to_vec());
                 let mut children =
                     children.filter(|replica| replica.store.state(|state| state.birth.is_some()));

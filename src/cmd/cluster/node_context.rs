@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use nodenomad_machine::disk::encrypted::WrappingKey;
 use nodenomad_machine::member::{Member, read_file};
 use nodenomad_net::identity::Identity;
-use nodenomad_node::server::IDENTITY_FILE;
+use nodenomad_node::run::server::IDENTITY_FILE;
 
 use crate::cluster::context_file::{Context, ENDPOINTS_MAX, no_context_failure};
 use crate::cluster::data_dir;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use nodenomad_model::id::ReplicaId;
-use nodenomad_node::inspect::{FileReport, Inspection, log_mismatch};
+use nodenomad_node::run::inspect::{FileReport, Inspection, log_mismatch};
 use nodenomad_wal::{GroupState, WalDamage, WalReport};
 use serde::Serialize;
 

@@ -5,7 +5,7 @@ use nodenomad_model::data::key::{Database, Key};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::requests::trace_parent::parse_trace_id;
 use nodenomad_net::wire::SlowRequest;
-use nodenomad_node::slow_log::RECORDS_MAX;
+use nodenomad_node::counters::slow_log::RECORDS_MAX;
 use nodenomad_view::escape::{self, JsonKey};
 use serde::Serialize;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use chrono::{DateTime, SecondsFormat};
 use nodenomad_client::private_file;
 use nodenomad_net::identity::cluster_secret::ClusterSecret;
-use nodenomad_node::formation::keyring::SecretFile;
+use nodenomad_node::joining::formation::keyring::SecretFile;
 
 use crate::output::failure::{Failure, OrFail};
 

@@ -7,7 +7,7 @@ use nodenomad_machine::storage;
 use nodenomad_model::data::key::Key;
 use nodenomad_model::wording::counted;
 use nodenomad_net::transport::quic::now_ms;
-use nodenomad_node::incarnation::{accept_rollback, is_log_outdated};
+use nodenomad_node::liveness::incarnation::{accept_rollback, is_log_outdated};
 
 use super::{BoundView, SurvivorDirs};
 use crate::backup::report::describe_boundary;

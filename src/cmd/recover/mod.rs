@@ -13,8 +13,8 @@ use nodenomad_model::data::key::Key;
 use nodenomad_model::jobs::history_cut::quoted;
 use nodenomad_model::wording::counted;
 use nodenomad_net::transport::quic::now_ms;
-use nodenomad_node::incarnation::is_log_outdated;
-use nodenomad_node::salvage::{OfflineNode, SalvageError};
+use nodenomad_node::liveness::incarnation::is_log_outdated;
+use nodenomad_node::upkeep::salvage::{OfflineNode, SalvageError};
 use serde::Serialize;
 
 use crate::backup::args::LocationArgs;

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use nodenomad_machine::member;
-use nodenomad_node::server::ReadyInfo;
+use nodenomad_node::run::server::ReadyInfo;
 
 use crate::cluster::context_file::{Context, Contexts, DEFAULT};
 use crate::cluster::session;
@@ -116,10 +116,11 @@ fn admin_context(ready: &ReadyInfo) -> Option<Context> {
 
 #[cfg(test)]
 mod tests {
+    use nodenomad_node::run::server::{InitMode, Server, ServerOptions};
+
     use super::*;
     use crate::output::ui::ColorChoice;
     use crate::serve::options::Serve;
-    use nodenomad_node::server::{InitMode, Server, ServerOptions};
 
     #[test]
     fn new_cluster_at_a_known_address_needs_the_flag() {

@@ -13,14 +13,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use nodenomad_net::transport::Address;
+use nodenomad_node::joining::formation::registry::Registry;
+use nodenomad_node::meta::join::NAME_MAX_BYTES;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::cluster::context_file::is_endpoint;
 use crate::input::shell_command::{self, CommandOptions};
-use nodenomad_net::transport::Address;
-use nodenomad_node::formation::registry::Registry;
-use nodenomad_node::meta::join::NAME_MAX_BYTES;
 
 /// The time within which the command must finish.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nodenomad_model::schedule::formation::decision::FOUNDERS_MAX;
-use nodenomad_node::formation::keyring::Keyring;
-use nodenomad_node::formation::options::FormationOptions;
-use nodenomad_node::formation::registry::Registry;
+use nodenomad_node::joining::formation::keyring::Keyring;
+use nodenomad_node::joining::formation::options::FormationOptions;
+use nodenomad_node::joining::formation::registry::Registry;
 use nodenomad_node::meta::join::NAME_MAX_BYTES;
 
 use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};

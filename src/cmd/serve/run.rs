@@ -22,13 +22,13 @@ use nodenomad_model::metadata::locality::Locality;
 use nodenomad_net::error_chain;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
-use nodenomad_node::formation::candidate::FormationError;
-use nodenomad_node::http::STARTING;
-use nodenomad_node::incarnation::IncarnationError;
+use nodenomad_node::joining::formation::candidate::FormationError;
+use nodenomad_node::liveness::incarnation::IncarnationError;
 use nodenomad_node::meta::join::JoinError;
 use nodenomad_node::readiness::Readiness;
-use nodenomad_node::running::NodeError;
-use nodenomad_node::server::{
+use nodenomad_node::run::http::STARTING;
+use nodenomad_node::run::running::NodeError;
+use nodenomad_node::run::server::{
     InitMode, NodeHandle, ReadyInfo, Server, ServerOptions, StartError, StopReason,
 };
 use nodenomad_replication::replica::ReplicaError;

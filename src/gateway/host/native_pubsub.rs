@@ -10,19 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use nodenomad_net::rpc::FrameStream;
+use nodenomad_net::wire::channel_frame::Body;
+use nodenomad_net::wire::{
+    ChannelFrame, ChannelMessage, ChannelMessages, ChannelPublish, ChannelSubscribe, Failure, FailureCode,
+};
+use nodenomad_node::features::pubsub::Delivery;
+use nodenomad_node::serve::{ChannelService, GatewayCaller};
 use prost::Message;
 use tokio::time::{Instant, timeout};
 
 use super::{Host, HostState};
 use crate::memory::WAIT_MAX;
 use crate::message_stream::{ChannelNames, MessageStream, PubSubError};
-use nodenomad_net::rpc::FrameStream;
-use nodenomad_net::wire::channel_frame::Body;
-use nodenomad_net::wire::{
-    ChannelFrame, ChannelMessage, ChannelMessages, ChannelPublish, ChannelSubscribe, Failure, FailureCode,
-};
-use nodenomad_node::pubsub::Delivery;
-use nodenomad_node::serve::{ChannelService, GatewayCaller};
 
 /// The time within which a native subscriber must take a frame, in addition to the time that the frame takes at the
 /// lowest rate.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use nodenomad_model::metadata::access::Verb;
-use nodenomad_node::pubsub::MESSAGE_MAX_BYTES;
+use nodenomad_node::features::pubsub::MESSAGE_MAX_BYTES;
 use tokio::time::Instant;
 
 use super::Host;

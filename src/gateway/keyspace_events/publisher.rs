@@ -6,13 +6,13 @@
 use std::any::Any;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use nodenomad_node::features::pubsub::PubSub;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::encoding::GAP;
 use super::flags::EventFlags;
 use crate::channels::RELAY_CHANNEL;
-use nodenomad_node::pubsub::PubSub;
 
 /// The maximum size of the encoded events that wait to be relayed.
 pub const QUEUED_MAX_BYTES: usize = 8 << 20;

@@ -17,7 +17,7 @@ use nodenomad_client::{Client, Error};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::Key;
 use nodenomad_model::requests::glob;
-use nodenomad_node::pubsub::Delivery;
+use nodenomad_node::features::pubsub::Delivery;
 use nodenomad_node::serve::NodeRequestHandler;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

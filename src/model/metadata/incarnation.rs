@@ -1,7 +1,7 @@
 //! Node incarnations: distinguish a normal restart from a node whose disk was rolled back or cloned.
 //!
 //! Guarantees: a node that restarts on its own disk is never behind the state that other nodes have seen.
-//! This module does not persist or send anything; `node::incarnation` does.
+//! This module does not persist or send anything; `node::liveness::incarnation` does.
 
 use std::cmp::Ordering;
 

@@ -1,7 +1,7 @@
 //! The node's hybrid logical clock (HLC), shared by all of its shards.
 //!
 //! The clock follows the cluster time ([`nodenomad_model::clock::cluster_time`]). Twice a second the node requests
-//! the time from the members of the meta shard (`node::node_heartbeat`), and from the node that it sends its
+//! the time from the members of the meta shard (`node::liveness::node_heartbeat`), and from the node that it sends its
 //! heartbeats to. The local wall clock is only one input among theirs.
 //!
 //! Guarantees: [`Clock::take`] never returns the same timestamp twice, and never returns a timestamp at or

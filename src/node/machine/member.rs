@@ -56,7 +56,7 @@ pub struct Member {
     /// it has lost its map.
     pub seeds: Vec<Seed>,
     /// True once the node has served requests. From then on its write-ahead log must exist; see
-    /// `node::running`.
+    /// `node::run::running`.
     #[serde(default)]
     pub opened: bool,
     /// True if the directory skipped cluster versions. The node then excludes members that run an earlier release.

@@ -31,7 +31,7 @@ use nodenomad_net::transport::{self, Address, Class, ConnectError, Peer, Transpo
 use nodenomad_net::wire::MemberAddress;
 
 use super::trusted_keys::{self, TrustedKeys};
-use super::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// Maximum length of an address accepted from another node, in bytes.
 const ADDRESS_MAX_BYTES: usize = 256;

@@ -36,8 +36,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::addresses::AddressBook;
-use super::view::{ClusterMetadata, ClusterView};
-use crate::handshake::NodeHandshake;
+use crate::liveness::handshake::NodeHandshake;
+use crate::metadata_view::{ClusterMetadata, ClusterView};
 
 /// Interval between checks for damaged replicas.
 const DAMAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use nodenomad_net::identity::gateway_ca::is_gateway_link;
 use nodenomad_net::identity::{Authority, CertificateLifetimes, Trust};
 
 use super::metadata::{MetaError, MetadataStore};
-use super::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// Identifies the record in errors.
 const NAME: &str = "the certificate authority";

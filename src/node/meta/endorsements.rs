@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 
 use super::addresses::AddressBook;
 use super::trusted_keys::{applies, is_key_of};
-use crate::member_call::call_member;
+use crate::liveness::member_call::call_member;
 
 const FILE: &str = "endorsements";
 /// The pause between rounds while an endorsement is missing, and the timeout of each call.

@@ -15,7 +15,7 @@
 //! with the key's hash.
 //!
 //! The joiner does not accept connections from members yet, so its address is tested only after it has started
-//! ([`crate::node_heartbeat`]). The leader checks only that the address does not belong to a running member.
+//! ([`crate::liveness::node_heartbeat`]). The leader checks only that the address does not belong to a running member.
 //!
 //! ## Invariants and what guards each
 //!
@@ -58,7 +58,7 @@ use prost::Message;
 
 use super::authority;
 use super::metadata::{MetaError, MetadataBatch, MetadataStore};
-use super::view::ClusterView;
+use crate::metadata_view::ClusterView;
 
 /// Maximum number of attempts for a conflicting metadata change, before the joining node is told to retry.
 pub(super) const ATTEMPTS_MAX: usize = 16;

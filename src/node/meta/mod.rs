@@ -6,7 +6,7 @@
 //!
 //! | Node | Responsibilities |
 //! |---|---|
-//! | every node | follows the metadata ([`view`]), opens and removes its replicas accordingly ([`agent`]), creates its child replicas after a split ([`split_children`]), rebuilds a shard without a quorum ([`recovery_agent`], [`survivor`]), reports its status to the meta leader ([`reports`]), and tracks the other members' addresses ([`addresses`]) and public keys ([`trusted_keys`], [`endorsements`]) |
+//! | every node | follows the metadata ([`crate::metadata_view`]), opens and removes its replicas accordingly ([`agent`]), creates its child replicas after a split ([`split_children`]), rebuilds a shard without a quorum ([`recovery_agent`], [`survivor`]), reports its status to the meta leader ([`reports`]), and tracks the other members' addresses ([`addresses`]) and public keys ([`trusted_keys`], [`endorsements`]) |
 //! | the first node | creates the cluster ([`bootstrap`]) |
 //! | the meta leader | admits new nodes ([`join`], [`secret_join`]), and runs the [`controller`], which does all other cluster-wide work |
 //!
@@ -15,7 +15,6 @@
 //! The rules that decide what to do are in [`nodenomad_model`]. State that does not need to survive a leader
 //! change (progress, load and liveness) is not written to the Raft log.
 
-pub mod view;
 pub mod metadata;
 pub mod authority;
 pub mod bootstrap;

@@ -30,8 +30,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::survivor::SurvivingReplica;
-use super::view::ClusterView;
-use crate::disk_space::{DiskSpace, ReserveAccess};
+use crate::metadata_view::ClusterView;
+use crate::space::disk_space::{DiskSpace, ReserveAccess};
 
 /// How long a call waits for its task, or for a leader to confirm its quorum.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(400);

@@ -9,8 +9,8 @@ use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_replication::replica::{Replica, ReplicaError};
 use nodenomad_replication::shards::Shards;
 
-use super::view::ClusterView;
-use crate::disk_space::DiskSpace;
+use crate::metadata_view::ClusterView;
+use crate::space::disk_space::DiskSpace;
 
 /// Delay before retrying after a failure to create a replica.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Reads a replica that was set aside, for the recovery of its shard, by partial salvage ([`crate::salvage`]).
+//! Reads a replica that was set aside, for the recovery of its shard, by partial salvage ([`crate::upkeep::salvage`]).
 //!
 //! A damaged block costs only its keys, and a collection is returned whole or not at all. If the log is damaged, the
 //! flushed rows remain. The stored rows and the log stay as they are. All calls block.
@@ -16,7 +16,7 @@ use nodenomad_store::StoreError;
 use nodenomad_store::salvage::{Combination, SalvagedStore};
 use nodenomad_wal::{GroupId, WalError};
 
-use crate::salvage::{ClosedReplica, SalvageError};
+use crate::upkeep::salvage::{ClosedReplica, SalvageError};
 
 /// The readable contents of a replica.
 pub struct SurvivingReplica {

@@ -21,7 +21,7 @@ use nodenomad_net::wire::ExpiringToken;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::view::ClusterView;
+use crate::metadata_view::ClusterView;
 
 /// A little more than a day, so that the token of a daily job stays in use.
 const IDLE_MAX: Duration = Duration::from_secs(25 * 3600);

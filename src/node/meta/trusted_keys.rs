@@ -12,7 +12,7 @@
 //!   `revocation::a_killed_node_accepts_members_that_joined_after_its_last_flush`.
 //! - A new replica of the meta shard replays states that lack the keys of current members. Until the metadata mentions
 //!   that replica, a node that has not enforced keys yet accepts every valid certificate, as it does without metadata:
-//!   guarded by `node::meta::view::tests::only_metadata_from_before_the_own_replica_is_history`.
+//!   guarded by `node::metadata_view::tests::only_metadata_from_before_the_own_replica_is_history`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use ring::signature::Ed25519KeyPair;
 use tokio::sync::watch;
 
-use super::view::{ClusterMetadata, ClusterView};
+use crate::metadata_view::{ClusterMetadata, ClusterView};
 
 /// Maximum number of nodes that other members can vouch for.
 const VOUCHED_MAX: usize = 1_000;

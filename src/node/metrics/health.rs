@@ -2,7 +2,7 @@
 
 use super::metric::MetricKind::Gauge;
 use super::metric::{Metric, Scrape, labeled, unlabeled};
-use crate::cluster_summary::ClusterSummary;
+use crate::counters::cluster_summary::ClusterSummary;
 
 pub(super) const METRICS: &[Metric] = &[
     labeled(

@@ -66,9 +66,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
-use super::flusher::FlushMetrics;
-use super::meta::view::ClusterView;
+use super::metadata_view::ClusterView;
 use super::serve::NodeRequestHandler;
+use super::upkeep::flusher::FlushMetrics;
 use metric::Scrape;
 pub use metric::{Metric, MetricKind};
 

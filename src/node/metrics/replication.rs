@@ -7,7 +7,7 @@ use nodenomad_model::metadata::map::{Replica, Shard};
 
 use super::metric::MetricKind::Gauge;
 use super::metric::{Metric, Scrape, unlabeled};
-use crate::catch_up::wanted_voters;
+use crate::liveness::catch_up::wanted_voters;
 use crate::meta::reports::SILENT_AFTER;
 use crate::meta::reports::leaders::leaders;
 

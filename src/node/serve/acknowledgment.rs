@@ -26,7 +26,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::NodeRequestHandler;
-use crate::member_call::call_member;
+use crate::liveness::member_call::call_member;
 use crate::meta::reports::SILENT_AFTER;
 
 /// How long the meta leader waits for the members to confirm a change.

@@ -1,4 +1,4 @@
-//! Decides which requests go into the audit log ([`crate::audit`]), and how each is described.
+//! Decides which requests go into the audit log ([`crate::features::audit`]), and how each is described.
 //!
 //! A description contains only the names of users, roles, nodes, shards, settings and classes, and no other
 //! content of the request.
@@ -26,9 +26,9 @@ use super::failures::{HandlerResult, invalid};
 use super::pending_reply::PendingReply;
 use super::permissions::password_change;
 use super::request_rules::AuditRule;
-use crate::audit::{AuditCaller, AuditOutcome, AuditedRequest};
+use crate::counters::request_metrics::code_name;
+use crate::features::audit::{AuditCaller, AuditOutcome, AuditedRequest};
 use crate::meta::controller::admin::AdminCaller;
-use crate::request_metrics::code_name;
 
 /// An [`AuditRule`] that waits for the result of its request.
 enum PendingAudit {

@@ -36,10 +36,10 @@ use prost::Message;
 use super::NodeRequestHandler;
 use super::failures::{forbidden, invalid};
 use super::reads::{PAGE_MAX_BYTES, PAGE_MAX_ROWS};
-use crate::change_feed::ChangeFeedServer;
+use crate::features::change_feed::ChangeFeedServer;
 use crate::meta::controller::data_jobs::may_read;
 use crate::meta::controller::schemas::is_visible;
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// The system keys that hold definitions, in key order.
 const DEFINITIONS: &[&str] = &["_/classes/", "_/fence", "_/schema/", "_/views/"];

@@ -2,7 +2,7 @@
 //! renewal.
 //!
 //! The node uses its own copy of the cluster metadata, so a change of a class reaches the nodes at slightly different
-//! times. [`crate::class_activity`] has the sizes and the renewal queue.
+//! times. [`crate::counters::class_activity`] has the sizes and the renewal queue.
 
 use futures_util::FutureExt;
 use nodenomad_model::data::key::Key;

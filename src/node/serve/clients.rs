@@ -29,9 +29,9 @@ use super::failures::{HandlerResult, damage_failure, failure, invalid, not_leade
 use super::pending_reply::PendingReply;
 use super::range_move_wait::is_redirect;
 use super::request_limiter::SMALL_RESPONSE_BYTES;
-use crate::audit::AuditCaller;
+use crate::counters::request_metrics::operation;
+use crate::features::audit::AuditCaller;
 use crate::meta::controller::admin::AdminCaller;
-use crate::request_metrics::operation;
 
 /// Upper bound on a request's timeout, whatever the client specifies.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);

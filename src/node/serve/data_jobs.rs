@@ -84,7 +84,7 @@ impl NodeRequestHandler {
         if get.waits {
             let now = Instant::now();
             let until = now + POLL_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
-            let has_changed = |cluster: &std::sync::Arc<crate::meta::view::ClusterMetadata>| {
+            let has_changed = |cluster: &std::sync::Arc<crate::metadata_view::ClusterMetadata>| {
                 cluster
                     .data_jobs
                     .get(job.id)

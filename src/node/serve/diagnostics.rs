@@ -1,4 +1,4 @@
-//! Records slow and traced requests in the [`crate::slow_log`], and serves `nomad debug slow` and
+//! Records slow and traced requests in the [`crate::counters::slow_log`], and serves `nomad debug slow` and
 //! `nomad debug profile`.
 //!
 //! The decision is made after a request has ended. A request that is neither slow nor traced allocates nothing here.
@@ -31,8 +31,8 @@ use tokio::time::Instant;
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid};
 use super::permissions::{RequiredPermission, is_permitted};
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::request_metrics::code_name;
+use crate::counters::request_metrics::code_name;
+use crate::features::audit::{AuditCaller, AuditOutcome};
 
 /// The longest profile. It leaves time to respond within the limit of a request.
 pub const PROFILE_MAX: Duration = Duration::from_secs(45);

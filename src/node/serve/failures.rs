@@ -12,10 +12,10 @@ use nodenomad_replication::replica::{ReadError, WriteError};
 use nodenomad_store::StoreError;
 
 use super::NodeRequestHandler;
-use crate::authentication::AuthError;
+use crate::features::authentication::AuthError;
+use crate::features::txn::CommitError;
 use crate::meta::controller::admin::AdminError;
 use crate::meta::metadata::MetaError;
-use crate::txn::CommitError;
 
 /// A timestamp up to this many milliseconds ahead is treated as a temporary failure, not as an invalid
 /// request. Either it will soon be in the past, or the nodes were paused for that long and their clocks have

@@ -20,7 +20,7 @@ use nodenomad_schema::index::{PROGRESS_ID, parse_key};
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, forbidden, invalid};
 use super::function_rows::is_source_range;
-use crate::change_feed::{ChangeFeedServer, ChangeRequest};
+use crate::features::change_feed::{ChangeFeedServer, ChangeRequest};
 
 /// Maximum number of pending watch requests per node.
 pub const WATCHERS_MAX: usize = 8 * 1024;

@@ -1,4 +1,4 @@
-//! Serves the formation protocol, and refuses client requests while [`crate::formation`] withholds service.
+//! Serves the formation protocol, and refuses client requests while [`crate::joining::formation`] withholds service.
 
 use bytes::Bytes;
 use nodenomad_model::id::NodeId;
@@ -9,8 +9,8 @@ use prost::Message;
 
 use super::NodeRequestHandler;
 use super::failures::failure;
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::request_metrics::code_name;
+use crate::counters::request_metrics::code_name;
+use crate::features::audit::{AuditCaller, AuditOutcome};
 
 impl NodeRequestHandler {
     pub(super) async fn serve_formation(&self, from: &dyn Connection, body: Bytes) -> FormationReply {

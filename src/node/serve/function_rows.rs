@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::NodeRequestHandler;
 use super::failures::HandlerResult;
 use super::transactions::check_key_count;
-use crate::audit::{AuditCaller, AuditOutcome};
+use crate::features::audit::{AuditCaller, AuditOutcome};
 
 const DIGEST_ROW: [u8; 2] = [0x48, 0x00];
 const CATALOG_ROW: [u8; 2] = [0x48, 0x01];

@@ -24,8 +24,8 @@ use super::failures::forbidden;
 use super::permissions::{
     PermissionCheck, RequiredPermission, is_permitted, password_change, required_permissions,
 };
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::meta::view::ClusterMetadata;
+use crate::features::audit::{AuditCaller, AuditOutcome};
+use crate::metadata_view::ClusterMetadata;
 
 /// The client of a gateway connection.
 #[derive(Clone, Debug, PartialEq, Eq)]

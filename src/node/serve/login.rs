@@ -18,11 +18,11 @@ use prost::Message;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, forbidden};
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::authentication::{AuthError, PresentedSecret};
+use crate::counters::request_metrics::code_name;
+use crate::features::audit::{AuditCaller, AuditOutcome};
+use crate::features::authentication::{AuthError, PresentedSecret};
 use crate::meta::controller::admin::AdminError;
 use crate::meta::join::{NO_LEADER, NOT_LEADER};
-use crate::request_metrics::code_name;
 
 impl NodeRequestHandler {
     /// Sets a user's password after verifying the current one. The caller audits the request.

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid, value_too_large};
-use crate::tier_change::{self, Progress};
+use crate::upkeep::tier_change::{self, Progress};
 
 /// Maximum encoded size of one request, in bytes. It is the same as for a write to the disk tier.
 const REQUEST_MAX_BYTES: usize = 17 << 20;

@@ -20,7 +20,7 @@ use nodenomad_net::wire::{
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid};
-use crate::history::HistoryError;
+use crate::features::history_recorder::HistoryError;
 
 impl NodeRequestHandler {
     pub(super) async fn monitor(&self, request: &MonitorRequest, needs_quorum: bool) -> HandlerResult {

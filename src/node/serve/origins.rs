@@ -1,4 +1,4 @@
-//! Attributes a sample of client requests to regions ([`crate::request_origins`]).
+//! Attributes a sample of client requests to regions ([`crate::counters::request_origins`]).
 //!
 //! A request from a gateway comes from the region of the gateway's node, and a native client names its own region.
 //! Only authorized requests that a leader serves are counted, and only on nodes that have a region.

@@ -13,8 +13,8 @@ use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, forbidden, invalid, replaying};
 use super::function_rows::merge_function_key;
 use super::permissions::{RequiredPermission, is_permitted};
-use crate::audit::{AuditCaller, AuditOutcome};
-use crate::request_metrics::code_name;
+use crate::counters::request_metrics::code_name;
+use crate::features::audit::{AuditCaller, AuditOutcome};
 
 impl NodeRequestHandler {
     pub(super) async fn serve_outbox(

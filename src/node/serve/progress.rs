@@ -1,4 +1,4 @@
-//! Fails fast: refuses and ends the requests that this node cannot get committed ([`crate::isolation`]).
+//! Fails fast: refuses and ends the requests that this node cannot get committed ([`crate::liveness::isolation`]).
 //!
 //! After either failure code, clients of every release try another member. `FailureNotLeader` means that the node is cut
 //! off, and `FailureTimeout` that only some shards lack a quorum.

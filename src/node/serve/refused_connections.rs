@@ -1,6 +1,6 @@
 //! Refused connections: they are audited, and they can reveal that this node runs on an outdated copy of its disk.
 //!
-//! Normally the other members recognize such a copy during the handshake ([`crate::incarnation`]). A copy of
+//! Normally the other members recognize such a copy during the handshake ([`crate::liveness::incarnation`]). A copy of
 //! the first node's disk from before any other node joined never gets that far: it is the only voter in its
 //! own log, and it refuses the other members because it does not know their keys. It would serve as a second
 //! cluster with the same ID.
@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::NodeRequestHandler;
-use crate::audit::{AuditCaller, AuditOutcome};
+use crate::features::audit::{AuditCaller, AuditOutcome};
 
 /// Maximum number of refusals that wait to be examined. The transport drops further ones, but still counts
 /// them in its metrics.

@@ -1,4 +1,4 @@
-//! Serves both hops of a relayed call ([`crate::relay`]).
+//! Serves both hops of a relayed call ([`crate::liveness::relay`]).
 //!
 //! The relay only ever connects directly, and neither hop accepts a relay call as its payload, so there is no second
 //! hop. The limits of the two connections bound the calls in progress.

@@ -33,7 +33,7 @@ use super::NodeRequestHandler;
 use super::admission::caller_of;
 use super::client_request::ClientCall;
 use super::failures::{failure, invalid, not_leader};
-use crate::disk_space::may_grow;
+use crate::space::disk_space::may_grow;
 
 impl NodeRequestHandler {
     /// Returns one outcome per write, which is empty or a refusal if the write was skipped. An error applies to all writes.

@@ -23,8 +23,8 @@ use tokio::time::Instant;
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, commit_failure, failure, invalid, value_too_large};
 use super::transactions::check_writable_key;
-use crate::disk_space::may_grow;
-use crate::txn::OUTDATED_RULES;
+use crate::features::txn::OUTDATED_RULES;
+use crate::space::disk_space::may_grow;
 
 /// Maximum encoded size of one write, including its keys, in bytes. A write must fit in a log record and in
 /// the frames that carry it to the other replicas.

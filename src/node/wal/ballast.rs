@@ -19,7 +19,7 @@
 //!
 //! Relies on written zeros occupying blocks. On a compressing or copy-on-write file system, or while a reflinked
 //! copy shares those blocks, neither the ballast nor prefilled segments help. Also relies on the process being
-//! allowed to use the blocks that it frees. This module does not monitor disk space; `node::disk_space` does.
+//! allowed to use the blocks that it frees. This module does not monitor disk space; `node::space::disk_space` does.
 
 use std::collections::BTreeSet;
 use std::io;

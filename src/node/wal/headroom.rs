@@ -12,7 +12,7 @@
 //! copied into it first); or half of the free disk space beyond two small segments. Deletes therefore keep
 //! working on a completely full disk for as long as the log's own files have space.
 //!
-//! Relies on frequent updates of the free disk space (`node::disk_space`). Entries are opaque to this module,
+//! Relies on frequent updates of the free disk space (`node::space::disk_space`). Entries are opaque to this module,
 //! and the ballast does not count as headroom.
 
 use std::sync::Arc;

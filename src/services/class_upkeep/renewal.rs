@@ -18,8 +18,8 @@ use futures_util::stream::{self, StreamExt};
 use nodenomad_client::{Client, Error};
 use nodenomad_model::data::key::Key;
 use nodenomad_net::backoff::Backoff;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use tokio::time::sleep;
 
 use super::{CONCURRENT_WRITES, RETRY};

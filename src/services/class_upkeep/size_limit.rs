@@ -31,8 +31,8 @@ use nodenomad_model::metadata::class::{
 };
 use nodenomad_model::wire::{Delete, operation};
 use nodenomad_net::backoff::Backoff;
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Scope, Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Scope, Step, Task, Worker, WorkerError};
 use nodenomad_replication::replica::Replica;
 use nodenomad_store::ScanOptions;
 use tokio::time::{Instant, sleep, timeout};

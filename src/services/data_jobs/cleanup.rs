@@ -6,8 +6,8 @@ use std::time::Duration;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::data::key::Key;
 use nodenomad_model::jobs::data_job::{Cleanup, DataJob, progress_key, receipt_key};
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use tokio::time::timeout;
 
 use crate::context::{Context, request_failed};

@@ -33,8 +33,8 @@ use nodenomad_client::job_error;
 use nodenomad_client::schema::SchemaError;
 use nodenomad_model::jobs::data_job::wire::JobError;
 use nodenomad_model::jobs::data_job::{DataJob, JobKind, JobState};
-use nodenomad_node::meta::view::ClusterMetadata;
-use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
+use nodenomad_node::metadata_view::ClusterMetadata;
+use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 
 use crate::context::{Context, request_failed};
 use run::{Interruption, JobResult, Run};

@@ -487,7 +487,7 @@ fn log_does_not_replay_an_abandoned_history() {
             wait_until_logged(&world, &client).await;
             machine.cut_power();
             if is_declared {
-                nodenomad_node::incarnation::accept_rollback(&snapshot, abandoned.ms()).unwrap();
+                nodenomad_node::liveness::incarnation::accept_rollback(&snapshot, abandoned.ms()).unwrap();
             }
             machine.disk.replace(snapshot);
             assert!(machine.start().await);

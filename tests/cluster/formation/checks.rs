@@ -10,15 +10,14 @@ use futures_util::future::BoxFuture;
 use nodenomad_client::Client;
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{SecretRotate, admin_request};
-use nodenomad_node::formation::candidate::Discovery;
-use nodenomad_node::formation::neighbors::Neighbors;
-use nodenomad_node::formation::registry::Registry;
+use nodenomad_node::joining::formation::candidate::Discovery;
+use nodenomad_node::joining::formation::neighbors::Neighbors;
+use nodenomad_node::joining::formation::registry::Registry;
+use nodenomad_simulation::log_capture::LogCapture;
+use nodenomad_simulation::{World, for_seeds};
 use nodenomad_view::cluster::problems::ProblemKind;
 use nodenomad_view::observation;
 use tokio::time::sleep;
-
-use nodenomad_simulation::log_capture::LogCapture;
-use nodenomad_simulation::{World, for_seeds};
 
 use super::fleet::{A, B, C, FOUNDERS, Fleet, QUIET_TIME, name, secret_file};
 

@@ -4,11 +4,10 @@ use std::path::Path;
 
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::wire::{Request, WriteRequest, reply, request};
-use nodenomad_node::formation::candidate::PROMISE_DURATION;
-use tokio::time::{Instant, sleep};
-
+use nodenomad_node::joining::formation::candidate::PROMISE_DURATION;
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::log_capture::LogCapture;
+use tokio::time::{Instant, sleep};
 
 use super::fleet::{A, B, C, D, FOUNDERS, Fleet, name};
 

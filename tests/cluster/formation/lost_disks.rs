@@ -162,7 +162,7 @@ fn snapshots_of_all_volumes_stay_intact() {
         // The manual of 0.4.0 advised deleting two files instead of `nomad recover snapshots`.
         fleet.stop(&FOUNDERS);
         for n in [A, C] {
-            nodenomad_node::incarnation::accept_rollback(&*world.machine(n).disk(), 1).unwrap();
+            nodenomad_node::liveness::incarnation::accept_rollback(&*world.machine(n).disk(), 1).unwrap();
         }
         for file in ["life", "lives.json"] {
             world.machine(B).disk().remove(Path::new(file)).unwrap();

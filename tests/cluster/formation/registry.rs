@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use nodenomad_net::transport::Address;
-use nodenomad_node::formation::registry::Registry;
+use nodenomad_node::joining::formation::registry::Registry;
+use nodenomad_simulation::{World, for_seeds};
 use parking_lot::Mutex;
 use tokio::time::sleep;
-
-use nodenomad_simulation::{World, for_seeds};
 
 use super::fleet::{A, B, C, D, FOUNDERS, Fleet, QUIET_TIME, name};
 

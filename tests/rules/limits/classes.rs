@@ -1,7 +1,7 @@
 //! Limits of data classes.
 
 use nodenomad_model::metadata::class;
-use nodenomad_node::class_activity;
+use nodenomad_node::counters::class_activity;
 
 use super::{NO_TEST, Row, bytes};
 

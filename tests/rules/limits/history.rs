@@ -2,7 +2,7 @@
 
 use nodenomad_model::metadata::{backup_runs, setting_history};
 use nodenomad_model::reports::{load_history, timeline};
-use nodenomad_node::history::{READERS_MAX, files, recorder};
+use nodenomad_node::features::history_recorder::{READERS_MAX, files, recorder};
 
 use super::{NO_TEST, Row, bytes, ms};
 

@@ -1,6 +1,6 @@
 //! Limits on the HTTP server.
 
-use nodenomad_node::http;
+use nodenomad_node::run::http;
 
 use super::{Row, bytes, ms};
 

@@ -10,7 +10,7 @@ use nodenomad_model::schedule::formation::secret::REVOKED_MAX;
 use nodenomad_net::identity;
 use nodenomad_node::meta::controller::tokens;
 use nodenomad_node::meta::join;
-use nodenomad_node::server::lan;
+use nodenomad_node::run::server::lan;
 
 use super::{NO_TEST, Row, bytes, duration, ms};
 

@@ -1,8 +1,9 @@
 //! Limits on the queues and timeouts of a node.
 
 use nodenomad_machine::clock;
+use nodenomad_node::features::txn;
+use nodenomad_node::liveness::{failover, stall};
 use nodenomad_node::serve::{self, request_limiter};
-use nodenomad_node::{failover, stall, txn};
 use nodenomad_replication::raft::group::QUORUM_TIMEOUT;
 use nodenomad_replication::replica;
 use nodenomad_store as store;

@@ -4,7 +4,7 @@ use nodenomad_client::TRANSACTION_KEYS_MAX;
 use nodenomad_gateway::keyspace_events::publisher;
 use nodenomad_gateway::{OPERATION_TIMEOUT, mailbox, memory, tls};
 use nodenomad_model::memory::{BYTES_PER_CONNECTION, GATEWAY_CONNECTIONS_MAX};
-use nodenomad_node::pubsub;
+use nodenomad_node::features::pubsub;
 use nodenomad_redis as redis;
 use nodenomad_redis::collections::{arguments, range_removal, reply_budget, streams};
 use nodenomad_redis::commands::{keyspace, scan};

@@ -4,7 +4,8 @@ use nodenomad_machine::profiler;
 use nodenomad_model::requests::admission::{
     CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_RESERVE, LIGHT_WAITING_MAX, WAITING_MAX,
 };
-use nodenomad_node::{serve, slow_log};
+use nodenomad_node::counters::slow_log;
+use nodenomad_node::serve;
 
 use super::{NO_TEST, Row, duration};
 

@@ -6,7 +6,7 @@ use nodenomad_client::schema::{
     VERSIONS_KEPT,
 };
 use nodenomad_model::shard::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
-use nodenomad_node::txn::INDEX_CHANGES_MAX;
+use nodenomad_node::features::txn::INDEX_CHANGES_MAX;
 use nodenomad_operator::SCHEMA_JOBS_MAX;
 use nodenomad_query::pattern;
 

@@ -4,7 +4,7 @@ use nodenomad_model::jobs::job::merge;
 use nodenomad_model::jobs::recovery;
 use nodenomad_model::reports::capacity;
 use nodenomad_model::schedule::sizing;
-use nodenomad_node::request_origins;
+use nodenomad_node::counters::request_origins;
 use nodenomad_replication::raft::snapshot;
 use nodenomad_replication::shards;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, Error, RangeQuery, Row, Snapshot};
 use nodenomad_model::data::key::KeyRange;
-use nodenomad_node::running::Node;
+use nodenomad_node::run::running::Node;
 use nodenomad_simulation::World;
 use serde_json::{Value, json};
 use tokio::time::{Instant, advance, sleep};

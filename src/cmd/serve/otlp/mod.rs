@@ -9,6 +9,10 @@ mod spans;
 
 use std::time::Duration;
 
+use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::SlowRequest;
+use nodenomad_node::counters::slow_log::SlowLog;
+use nodenomad_node::run::server::NodeHandle;
 use percent_encoding::percent_decode_str;
 use prost::Message;
 use reqwest::Url;
@@ -19,10 +23,6 @@ use crate::output::failure::Failure;
 use messages::{
     ExportTraceServiceRequest, InstrumentationScope, KeyValue, Resource, ResourceSpans, ScopeSpans,
 };
-use nodenomad_net::rng::Rng;
-use nodenomad_net::wire::SlowRequest;
-use nodenomad_node::server::NodeHandle;
-use nodenomad_node::slow_log::SlowLog;
 use spans::SpanBuilder;
 
 /// How long a record waits for others to share its batch.

@@ -8,7 +8,7 @@
 //! | Is a member allowed to serve clients and to admit nodes? | [`standing`] |
 //! | Which secrets does the cluster accept? | [`secret`] |
 //!
-//! This module sends and stores nothing. `node::formation` describes the protocol and lists its invariants.
+//! This module sends and stores nothing. `node::joining::formation` describes the protocol and lists its invariants.
 
 pub mod reason;
 pub mod decision;

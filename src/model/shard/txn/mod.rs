@@ -5,7 +5,7 @@
 //! hold the keys. Correctness does not depend on clocks.
 //!
 //! This module contains each shard's transaction state ([`TxnTable`]), which is part of its replicated state.
-//! [`super::evaluate`] (`steps`) applies the protocol steps to it, and `node::txn` sends them.
+//! [`super::evaluate`] (`steps`) applies the protocol steps to it, and `node::features::txn` sends them.
 //!
 //! ## The steps
 //!

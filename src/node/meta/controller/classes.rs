@@ -34,7 +34,7 @@ use super::schemas::class_conflict;
 use super::splits::{SplitPosition, check_replicas, planned_shards};
 use super::{Controller, ControllerRound};
 use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// A valid change of one prefix's class that has not been committed yet.
 struct ProposedChange<'a> {

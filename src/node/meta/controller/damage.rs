@@ -25,7 +25,7 @@ use nodenomad_net::wire::{Integrity, ScrubStep, ScrubStepReply};
 use tokio::time::{sleep, timeout};
 
 use super::{Controller, ControllerRound};
-use crate::member_call::call_member;
+use crate::liveness::member_call::call_member;
 use crate::meta::reports::{REPORT_INTERVAL, SILENT_AFTER};
 
 /// The timeout of a step that reads no files.

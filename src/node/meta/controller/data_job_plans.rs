@@ -22,7 +22,7 @@ use prost::Message;
 use super::Controller;
 use super::admin::AdminError;
 use crate::meta::reports::leaders::leaders;
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// Maximum size of the request of a job, in bytes. Every node keeps the records in memory.
 pub const JOB_REQUEST_MAX_BYTES: usize = 2 * TEXT_MAX_BYTES;

@@ -23,7 +23,7 @@ use super::Controller;
 use super::admin::AdminError;
 use super::data_job_plans::{find_job, refused};
 use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// A job that is younger than this may be about to end, so an overlapping request is told to retry.
 const BRIEF_JOB_MS: u64 = 2_000;

@@ -19,7 +19,7 @@ use super::admin::AdminError;
 use super::migrations::move_request;
 use super::{Controller, ControllerRound};
 use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 impl Controller {
     /// Returns the moves that the requested action would cause.

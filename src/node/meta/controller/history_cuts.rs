@@ -18,7 +18,7 @@ use prost::Message;
 use super::Controller;
 use super::admin::AdminError;
 use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 impl MetadataStore {
     fn cuts(&self) -> Result<(HistoryCuts, Option<Timestamp>), MetaError> {

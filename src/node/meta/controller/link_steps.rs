@@ -11,7 +11,7 @@ use nodenomad_net::wire::{LinkReply, LinkRequest, PlacementReply};
 use tokio::time::{Instant, timeout_at};
 
 use super::Controller;
-use crate::member_call::call_member;
+use crate::liveness::member_call::call_member;
 
 /// The writes that arrive during `Prepare` are flushed during the freeze, so a slower `Prepare` is repeated.
 const QUICK_PREPARE: Duration = Duration::from_millis(100);

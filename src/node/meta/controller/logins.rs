@@ -2,7 +2,7 @@
 //! login, which uses a node's key instead.
 //!
 //! Revoking a token or password also revokes every certificate that was issued for it, which locks out
-//! everyone who has used it. [`crate::authentication`] has already authenticated the user when these
+//! everyone who has used it. [`crate::features::authentication`] has already authenticated the user when these
 //! functions run.
 
 use std::time::Duration;

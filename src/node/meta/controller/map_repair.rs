@@ -16,7 +16,7 @@ use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 use super::Controller;
 use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::LeaderReport;
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 impl Controller {
     /// Updates the record of every node that reports other addresses, or that was restarted with another region, zone

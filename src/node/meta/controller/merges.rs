@@ -31,7 +31,7 @@ use super::splits::{check_replicas, planned_shards};
 use super::{Controller, ControllerRound};
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::reports::leaders::leaders;
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// The `reason` of a merge job.
 const REASON: &str = "merge";

@@ -109,7 +109,7 @@ use super::metadata::{MetaError, MetadataStore};
 use super::recovery_agent::RecoveryAgent;
 use super::reports::leaders::leaders;
 use super::reports::{NodeReports, REPORT_INTERVAL};
-use super::view::{ClusterMetadata, ClusterView};
+use crate::metadata_view::{ClusterMetadata, ClusterView};
 use backups::LocationProbes;
 use balancing::LoadBalancer;
 use data_jobs::JobActivities;

@@ -20,7 +20,7 @@ use prost::Message;
 use super::Controller;
 use super::admin::AdminError;
 use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// The record of work that the cluster does for a user.
 pub enum Work {

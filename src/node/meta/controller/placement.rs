@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::admin::AdminError;
 use super::{Controller, ControllerRound};
 use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// How long the result "nothing can be rebalanced" is cached while the map is unchanged. It expires because
 /// node liveness and free disk space can change without the map changing.

@@ -15,7 +15,7 @@ use nodenomad_net::wire::placement_step::Step;
 use nodenomad_net::wire::{PlacementReply, PlacementStep};
 use nodenomad_replication::shards::Shards;
 
-use crate::member_call::call_member;
+use crate::liveness::member_call::call_member;
 
 /// Timeout of one step. The next round checks whether a step that timed out took effect.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);

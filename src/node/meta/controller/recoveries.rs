@@ -19,7 +19,7 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::{Controller, ControllerRound};
-use crate::member_call::call_member;
+use crate::liveness::member_call::call_member;
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::recovery_agent::ranges_of;
 

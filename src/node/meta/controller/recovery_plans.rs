@@ -29,7 +29,7 @@ use super::recoveries::{loses_more, put_record, remaining_replicas, with_source}
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::recovery_agent::ranges_of;
 use crate::meta::reports::SILENT_AFTER;
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// Why there is no plan.
 enum PlanError {

@@ -32,7 +32,7 @@ use super::credentials::no_authority;
 use super::{Controller, ControllerRound};
 use crate::meta::authority;
 use crate::meta::metadata::MetaError;
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// Maximum number of cross-certificates kept. A client that was offline for more rotations needs a new
 /// context.

@@ -21,7 +21,7 @@ use prost::Message;
 use super::Controller;
 use super::admin::AdminError;
 use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 impl Controller {
     /// Serves a request of `user`, who is empty if the request does not come from a user.

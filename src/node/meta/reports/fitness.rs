@@ -10,7 +10,7 @@ use nodenomad_model::schedule::fitness::NodeHealth;
 use nodenomad_net::wire::{NodeEvidence, NodeStatus};
 
 use super::NodeReports;
-use crate::disk_space::has_spare_space;
+use crate::space::disk_space::has_spare_space;
 
 impl NodeReports {
     /// The nodes that must not become the leader of any more shards.

@@ -51,9 +51,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::addresses::AddressBook;
 use super::token_use::TokensInUse;
-use crate::disk_space::DiskSpace;
-use crate::node_heartbeat::{NodeHeartbeats, RESPONSE_TIMEOUT};
-use crate::request_metrics::RequestMetrics;
+use crate::counters::request_metrics::RequestMetrics;
+use crate::liveness::node_heartbeat::{NodeHeartbeats, RESPONSE_TIMEOUT};
+use crate::space::disk_space::DiskSpace;
 use history::ActivityHistory;
 use traffic::TrafficStats;
 

@@ -34,7 +34,7 @@
 //!
 //! ## Sleep
 //!
-//! An idle group sleeps: its Raft ticks are disabled (`node::node_heartbeat`), so it sends no heartbeats and
+//! An idle group sleeps: its Raft ticks are disabled (`node::liveness::node_heartbeat`), so it sends no heartbeats and
 //! holds no elections. Sleep affects the timing of messages, never the content of responses. Heartbeats are
 //! not batched: groups that are awake send them individually, and sleeping groups send none. The openraft
 //! instance of a sleeping group is stopped altogether, which is called *parking* ([`group::Group::park`]).
@@ -47,12 +47,12 @@
 //! ## Silence
 //!
 //! A replica becomes *silent*, that is, it stops sending Raft messages, when its node's disk hangs
-//! (`node::stall`) or when it is a leader that no majority responds to (`node::quorum`). To the other members
+//! (`node::liveness::stall`) or when it is a leader that no majority responds to (`node::liveness::quorum`). To the other members
 //! this looks like a network partition, and it is safe for the same reasons.
 //!
 //! ## Full disks
 //!
-//! A replica whose log has no disk space (`node::disk_space`) accepts no entries. It rejects proposals and
+//! A replica whose log has no disk space (`node::space::disk_space`) accepts no entries. It rejects proposals and
 //! appends, and its leader retries the appends later ([`backoff`]). The replica still votes and responds to
 //! heartbeats, so it does not start an election. It also accepts a new leader's blank entry if it has all
 //! earlier entries.

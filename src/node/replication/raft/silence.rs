@@ -5,9 +5,9 @@
 //!
 //! | cause | monitor | requests from other replicas |
 //! |---|---|---|
-//! | [`SilenceCause::DiskHangs`] | `node::stall` | rejected, because a response requires a disk write |
-//! | [`SilenceCause::NoQuorum`] | `node::quorum` | handled, so the replica follows the next leader immediately |
-//! | [`SilenceCause::CoreHangs`] | `node::quorum` | rejected, because the Raft core would not respond |
+//! | [`SilenceCause::DiskHangs`] | `node::liveness::stall` | rejected, because a response requires a disk write |
+//! | [`SilenceCause::NoQuorum`] | `node::liveness::quorum` | handled, so the replica follows the next leader immediately |
+//! | [`SilenceCause::CoreHangs`] | `node::liveness::quorum` | rejected, because the Raft core would not respond |
 //!
 //! A silent replica has no ticks, so it sends no heartbeats and starts no elections. It sends no entries
 //! either, because followers treat them as heartbeats. It does not report itself as leader. Operations in

@@ -1,7 +1,7 @@
 //! Transaction steps, and reads that encounter a transaction's locks, on one replica.
 //!
 //! A key that a transaction may have written is not served until the transaction's status is known. This
-//! module does not query the primary shard for the status. The caller does that (`node::txn`) and then
+//! module does not query the primary shard for the status. The caller does that (`node::features::txn`) and then
 //! retries.
 
 use nodenomad_model::clock::time::Timestamp;

@@ -43,7 +43,7 @@ use nodenomad_schema::index;
 use super::NodeRequestHandler;
 use super::failures::{failure, forbidden, invalid, replaying};
 use super::function_rows::{is_function_row, is_source_range};
-use crate::meta::view::ClusterMetadata;
+use crate::metadata_view::ClusterMetadata;
 
 /// A permission that a request requires. Keys are in their stored form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use nodenomad_model::jobs::history_cut::{quoted, subtract};
 use nodenomad_model::metadata::backup::LOG_KEEP_MIN_MS;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_net::wire::{MigrationBegin, admin_request, backup_request};
-use nodenomad_node::incarnation::accept_rollback;
+use nodenomad_node::liveness::incarnation::accept_rollback;
 use nodenomad_node::readiness::Readiness;
 use nodenomad_services::OpenRepository;
 use nodenomad_simulation::World;

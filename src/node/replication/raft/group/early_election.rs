@@ -2,7 +2,7 @@
 //!
 //! openraft's followers refuse votes for one second after the leader's last message, and campaign half a second or more
 //! after that. An early election replaces only the pre-vote round. The caller decides whether a replica suspects its
-//! leader (`node::failover`).
+//! leader (`node::liveness::failover`).
 //!
 //! 1. A suspecting voter sends *early ballots* to the other voters, in rounds. An early ballot is a pre-vote with the
 //!    flag `leadership_transfer`. It reaches no Raft core, and wakes no replica.

@@ -1,5 +1,5 @@
 //! Check-quorum: decides when a leader without a quorum becomes silent, and when it resumes. See
-//! `node::quorum`.
+//! `node::liveness::quorum`.
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 //! A sleeping group has its Raft ticks disabled, so it sends no heartbeats and starts no elections. Nothing
 //! else changes, and no rule of Raft is relaxed. A sleeping replica handles requests as usual, so sleep can
 //! add latency but cannot cause a wrong response. The nodes agree on which groups sleep and when; see
-//! `node::node_heartbeat`.
+//! `node::liveness::node_heartbeat`.
 //!
 //! | state | ticks | role | transitions |
 //! |---|---|---|---|

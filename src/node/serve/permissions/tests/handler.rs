@@ -20,10 +20,10 @@ use nodenomad_wal::WalOptions;
 use tokio::task::LocalSet;
 
 use super::*;
-use crate::authentication::{AuthError, PresentedSecret};
+use crate::features::authentication::{AuthError, PresentedSecret};
 use crate::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
 use crate::meta::metadata::MetadataBatch;
-use crate::running::{Node, NodeDeps};
+use crate::run::running::{Node, NodeDeps};
 use crate::serve::in_process::StandInConnection;
 use crate::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
 

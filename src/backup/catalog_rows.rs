@@ -24,7 +24,7 @@ use nodenomad_model::data::key::Key;
 use nodenomad_model::data::row::RowKind;
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_net::wire::{CatalogReply, CatalogRequest, CatalogRow};
-use nodenomad_node::serve::function_rows::source_ranges;
+use nodenomad_node::serve::data::function_rows::source_ranges;
 use serde::{Deserialize, Serialize};
 
 /// The rows of the catalog at one time.

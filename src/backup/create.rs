@@ -50,7 +50,7 @@ use nodenomad_model::data::checksum::Checksum;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
-use nodenomad_node::serve::function_rows::merge_function_key;
+use nodenomad_node::serve::data::function_rows::merge_function_key;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use nodenomad_client::{Client, Error, ReadOptions, Txn};
 use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::data::row::RowKind;
-use nodenomad_node::serve::function_rows::{catalog_key, rows};
+use nodenomad_node::serve::data::function_rows::{catalog_key, rows};
 use serde::{Deserialize, Serialize};
 
 /// The catalog of a cluster's libraries. It is empty if there are none.

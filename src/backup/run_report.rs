@@ -11,7 +11,7 @@ use nodenomad_model::shard::txn::span_of;
 use nodenomad_model::wire::{BackupRun, BackupRunKind, BackupRunState};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::wire::{BackupRunReport, backup_request};
-use nodenomad_node::meta::controller::backups::TEXT_MAX_BYTES;
+use nodenomad_node::meta::controller::records::backups::TEXT_MAX_BYTES;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

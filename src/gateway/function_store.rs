@@ -16,7 +16,7 @@ use nodenomad_model::data::row::RowKind;
 use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::wire::{Failure, request};
 use nodenomad_node::features::audit::AuditOutcome;
-use nodenomad_node::serve::function_rows::{self, catalog_key, digest, digest_key};
+use nodenomad_node::serve::data::function_rows::{self, catalog_key, digest, digest_key};
 use nodenomad_node::serve::{NodeRequestHandler, RequiredPermission};
 
 use super::caller::{Caller, OPERATION_TIMEOUT};

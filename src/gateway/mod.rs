@@ -77,5 +77,5 @@ pub use nodenomad_node::features::authentication::{AuthError, PresentedSecret};
 pub use nodenomad_node::features::pubsub::{
     CHANNEL_MAX_BYTES, CONTROL_MAX_BYTES, Delivery, MESSAGE_MAX_BYTES,
 };
-pub use nodenomad_node::meta::controller::scripts::SCRIPT_MAX_BYTES;
+pub use nodenomad_node::meta::controller::records::scripts::SCRIPT_MAX_BYTES;
 pub use nodenomad_node::serve::{ReadPurpose, RequiredPermission};

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::planted_bug::{Bug, planted};
-use nodenomad_node::serve::function_rows::merge_function_key;
+use nodenomad_node::serve::data::function_rows::merge_function_key;
 
 const FLOORS: u8 = 0x30;
 const PROGRESS: u8 = 0x31;

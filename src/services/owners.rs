@@ -9,7 +9,7 @@ use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_model::jobs::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_model::wire::{BackupDone, BackupLog};
 use nodenomad_net::wire::backup_request::Body;
-use nodenomad_node::meta::controller::owners::Work;
+use nodenomad_node::meta::controller::security::owners::Work;
 use nodenomad_node::metadata_view::ClusterMetadata;
 use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use nodenomad_sql::QueryError;

@@ -11,7 +11,7 @@ use nodenomad_backup::history_hold::HistoryHoldGuard;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::wire::Owner;
 use nodenomad_net::wire::ViewRecord;
-use nodenomad_node::meta::controller::owners::Work;
+use nodenomad_node::meta::controller::security::owners::Work;
 use nodenomad_node::metadata_view::ClusterMetadata;
 use nodenomad_node::run::worker::{Step, Task, Worker, WorkerError};
 use nodenomad_sql::QueryError;

@@ -21,7 +21,7 @@ use nodenomad_net::wire::{
     self, AdminRequest, Failure, FailureCode, JoinReply, JoinRequest, NodeStatus, Reply, Report, ReportReply,
     Request, TokenNew, admin_request, reply, request,
 };
-use nodenomad_node::meta::controller::tokens::{TOKEN_MAX_MS, TOKENS_MAX};
+use nodenomad_node::meta::controller::members::tokens::{TOKEN_MAX_MS, TOKENS_MAX};
 use nodenomad_node::serve::request_limiter::REQUESTS_MAX;
 use nodenomad_node::serve::{PAGE_MAX_BYTES, PAGE_MAX_ROWS, TIMEOUT_MAX};
 use nodenomad_replication::replica::{LEADER_WAITERS_MAX, PROPOSAL_QUEUE_MAX, READERS_MAX, WriteError};

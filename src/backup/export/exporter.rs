@@ -13,7 +13,7 @@ use nodenomad_model::metadata::class::Conflict;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{HistoryHold, backup_request};
-use nodenomad_node::serve::function_rows::catalog_key;
+use nodenomad_node::serve::data::function_rows::catalog_key;
 
 use super::definitions::merge_function;
 use super::framing::{LINE_MAX_BYTES, Totals};

@@ -18,7 +18,7 @@ use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::metadata::class::{Classes, PrefixClass, Storage};
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::ClassChange;
-use nodenomad_node::serve::function_rows::catalog_key;
+use nodenomad_node::serve::data::function_rows::catalog_key;
 
 use super::functions::{FunctionChanges, FunctionScope};
 use super::translation::{Translation, has_same_rules, is_graph};

@@ -10,7 +10,7 @@ use nodenomad_client::{Client, Error};
 use nodenomad_model::data::key::Key;
 use nodenomad_net::wire::MergeFunction;
 use nodenomad_net::wire::outbox_request::Body;
-use nodenomad_node::serve::function_rows::{catalog_key, merge_function_name};
+use nodenomad_node::serve::data::function_rows::{catalog_key, merge_function_name};
 
 use crate::catalog_rows::read_functions;
 use crate::functions::{RestoredFunctions, StoredFunctions};

@@ -39,7 +39,7 @@
 //!   `cluster::shard_recovery::damage_after_the_plan_needs_a_new_plan`,
 //!   `cluster::shard_recovery::a_block_that_is_corrupt_in_every_replica_costs_only_its_keys`.
 //! - The source is never older than the accepted one: guarded by
-//!   `node::meta::controller::recoveries::tests::a_plan_must_not_lose_more_than_the_accepted_one`.
+//!   `node::meta::controller::shards::recoveries::tests::a_plan_must_not_lose_more_than_the_accepted_one`.
 //! - The rows that a survivor holds for the child of a split are deleted only if the operator has accepted it: guarded by
 //!   `cluster::shard_recovery::rows_of_a_missed_split_are_not_deleted_silently`.
 

@@ -1,7 +1,7 @@
 //! The cluster's certificate authority (CA), which every member loads from the metadata, and the lifetimes of
 //! the certificates that it signs.
 //!
-//! The CA can be rotated ([`super::controller::rotation`]). This module does not decide who receives a
+//! The CA can be rotated ([`super::controller::security::rotation`]). This module does not decide who receives a
 //! certificate.
 
 use std::time::Duration;

@@ -63,7 +63,7 @@ use crate::liveness::node_heartbeat::{HeartbeatDeps, NodeHeartbeats};
 use crate::liveness::relay::Relays;
 use crate::liveness::{handover, isolation_detector, quorum, stall};
 use crate::meta::addresses::AddressBook;
-use crate::meta::controller::placement_client::PlacementClient;
+use crate::meta::controller::shards::placement_client::PlacementClient;
 use crate::meta::controller::{Controller, ControllerState};
 use crate::meta::join::JoinHandler;
 use crate::meta::metadata::MetadataStore;

@@ -5,7 +5,7 @@
 //! | write | the shard's gate for writes |
 //! | writes that share a request | the same gate, with one slot each; see [`super::shared_writes`] |
 //! | read or scan that needs the leader; checksum; versions; memory tier | the shard's gate for reads |
-//! | gets of several shards that share a request | each shard's gate for reads; see [`super::shared_gets`] |
+//! | gets of several shards that share a request | each shard's gate for reads; see [`super::data::shared_gets`] |
 //! | commit | the node's gate for commits |
 //! | scan with a program | the node's gate for scans, so that long pages do not delay point reads |
 //! | session or stale read | none, so that it cannot wait behind reads that need a quorum |

@@ -18,8 +18,8 @@ use nodenomad_net::wire::{
 use prost::Message;
 
 use super::NodeRequestHandler;
+use super::access::gateway_auth::{GatewayCaller, GatewayCredential};
 use super::failures::{failure, forbidden, invalid, replaying};
-use super::gateway_auth::{GatewayCaller, GatewayCredential};
 
 /// Publishes and subscribes with the permissions of a native client.
 pub trait ChannelService: Send + Sync {

@@ -30,7 +30,7 @@ use nodenomad_net::wire::{
 };
 use tokio::time::Instant;
 
-use super::reads::PARALLEL_READS_MAX;
+use super::data::reads::PARALLEL_READS_MAX;
 
 /// A decoded client request.
 pub(super) struct ClientRequest {

@@ -29,8 +29,8 @@ use nodenomad_replication::stages::Timeline;
 use tokio::time::Instant;
 
 use super::NodeRequestHandler;
+use super::access::permissions::{RequiredPermission, is_permitted};
 use super::failures::{HandlerResult, failure, invalid};
-use super::permissions::{RequiredPermission, is_permitted};
 use crate::counters::request_metrics::code_name;
 use crate::features::audit::{AuditCaller, AuditOutcome};
 

@@ -1,5 +1,5 @@
 //! In-process requests, which a client inside this node makes without a network connection. They have the
-//! node's privileges. Requests for a gateway's caller have already been authorized ([`super::gateway_auth`]).
+//! node's privileges. Requests for a gateway's caller have already been authorized ([`super::access::gateway_auth`]).
 
 use std::io;
 use std::net::SocketAddr;

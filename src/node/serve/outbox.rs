@@ -10,9 +10,9 @@ use nodenomad_net::wire::{ClassChange, Failure, FailureCode, OutboxRequest, repl
 use tokio::time::{Instant, timeout};
 
 use super::NodeRequestHandler;
+use super::access::permissions::{RequiredPermission, is_permitted};
+use super::data::function_rows::merge_function_key;
 use super::failures::{HandlerResult, failure, forbidden, invalid, replaying};
-use super::function_rows::merge_function_key;
-use super::permissions::{RequiredPermission, is_permitted};
 use crate::counters::request_metrics::code_name;
 use crate::features::audit::{AuditCaller, AuditOutcome};
 

@@ -1,7 +1,7 @@
 //! The permission and the audit entry of each [`RequestKind`].
 //!
 //! The node applies these rules before it calls the handler, and after it has authorized the envelope
-//! ([`super::permissions`]). An admin request without a body needs no permission there, and neither does a write request
+//! ([`super::access::permissions`]). An admin request without a body needs no permission there, and neither does a write request
 //! without a write. A gateway sends requests as a member, and names its user only in admin and outbox requests.
 
 #![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
@@ -11,8 +11,8 @@ use nodenomad_net::wire::Failure;
 
 use super::NodeRequestHandler;
 use super::client_request::{ClientRequest, RequestKind, acting_user};
-use super::data_jobs::describe_job_request;
-use super::recovery::describe_recover_request;
+use super::control::data_jobs::describe_job_request;
+use super::control::recovery::describe_recover_request;
 
 /// What the audit log records of a request.
 pub(super) enum AuditRule {

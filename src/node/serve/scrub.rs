@@ -7,8 +7,8 @@ use nodenomad_net::wire::{Failure, FailureCode, ScrubReply, ScrubRequest, ScrubS
 use prost::Message;
 
 use super::NodeRequestHandler;
+use super::access::permissions::{RequiredPermission, is_permitted};
 use super::failures::{failure, forbidden};
-use super::permissions::{RequiredPermission, is_permitted};
 
 impl NodeRequestHandler {
     /// Starting a scrub needs `operate`. Following one needs that or `monitor`. `user` is `None` for a member.

@@ -1,7 +1,7 @@
 //! Serves a request with several independent writes to one shard. `src/client/shared_write.rs` describes the protocol.
 //!
 //! Each write is authorized, admitted and validated by itself. A write that is refused, or that would have to wait for
-//! anything but its turn and backpressure, is *skipped*: its client sends it again alone, and [`super::writes`] then waits,
+//! anything but its turn and backpressure, is *skipped*: its client sends it again alone, and [`super::data::writes`] then waits,
 //! audits and reports the error. So this module has no rule of its own for locks. Only the refusals for an old shard map
 //! and for a long queue are passed on, because they affect all of a client's writes at once.
 //!

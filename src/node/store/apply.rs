@@ -20,12 +20,12 @@ use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::planted_bug;
 use prost::Message;
 
-use super::deletions::Deletion;
 use super::engine::EngineError;
 use super::error::{FailedEarlier, StoreError};
 use super::handle::{Applier, ReadView, Shared, Store, holders, summary};
-use super::memtable::Memtable;
+use super::memory::memtable::Memtable;
 use super::projection::Projection;
+use super::tracking::deletions::Deletion;
 
 /// Maximum number of rows that are published at once, unless a single entry has more. Bounds how long readers
 /// wait.

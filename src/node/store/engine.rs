@@ -12,7 +12,7 @@ use nodenomad_model::wire;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_runs::{LazyVersion, RunError};
 
-use super::memtable::Memtable;
+use super::memory::memtable::Memtable;
 use super::record::{BadRecord, FileHeader, without_dedup_entries};
 
 /// Any error, boxed.

@@ -25,22 +25,22 @@ use tokio::sync::{Notify, RwLockReadGuard};
 
 use super::backend::CorruptionFlag;
 use super::budget::{MemoryBudget, MemoryReservation};
-use super::conversion::convert;
 use super::database::UNFINISHED_SUFFIX;
-use super::deletions::Deletions;
 use super::engine::{BoxError, EngineError};
 use super::error::{FailedEarlier, StoreError};
-use super::expiring_hashes::ExpiringHashes;
-use super::feed::{ChangeFeed, FeedBudget};
+use super::files::conversion::convert;
+use super::files::tree_file::is_tree_file;
 use super::lsm::directory::{RunDirectory, RunOptions};
 use super::lsm::engine::RunEngine;
 use super::lsm::manifest::Manifest;
 use super::lsm::snapshot::RunSnapshot;
 use super::lsm::transfer::StagedRuns;
-use super::memtable_stack::MemtableStack;
-use super::permanent_keys::PermanentKeys;
+use super::memory::memtable_stack::MemtableStack;
 use super::record::{BadRecord, FileHeader};
-use super::tree_file::is_tree_file;
+use super::tracking::deletions::Deletions;
+use super::tracking::expiring_hashes::ExpiringHashes;
+use super::tracking::feed::{ChangeFeed, FeedBudget};
+use super::tracking::permanent_keys::PermanentKeys;
 use super::writer::{OpenFile, WriterState};
 
 /// The name of the shard's file in the replica's directory.
@@ -140,7 +140,7 @@ pub(super) struct Shared {
     pub has_new_pages: AtomicBool,
     /// See [`Store::written_bytes`].
     pub written_bytes: AtomicU64,
-    /// How many more batches of entries are prefetched ([`super::prefetch`]).
+    /// How many more batches of entries are prefetched ([`super::query::prefetch`]).
     pub prefetch_batches: AtomicU32,
     pub permanent_keys: PermanentKeys,
     /// This is the child of a split, and its file is incomplete and has a temporary name. The file is rebuilt

@@ -95,82 +95,47 @@
 #![forbid(unsafe_code)]
 
 mod budget;
-
-mod version_chain;
-
-mod row_arena;
-
 pub mod record;
-mod order_key;
-mod memtable;
-mod memtable_stack;
-mod permanent_keys;
-
+mod memory;
+mod tracking;
 mod backend;
 mod engine;
 mod projection;
 mod database;
-
-mod tree_file;
 mod lsm;
-
 mod error;
-mod backlog;
-mod feed;
-mod deletions;
-mod expiring_hashes;
 mod writer;
 mod handle;
-
 mod apply;
-mod prefetch;
-mod install;
-mod inspection;
-mod version_cursor;
-mod store_snapshot;
-mod stats;
-mod changes;
-mod checksum;
-mod digest;
-mod merge;
-mod idle;
-mod conversion;
-mod recovered_file;
-mod flush;
-mod compaction;
-mod link;
-mod scrub;
-mod transfer;
-mod read;
-mod locks;
-mod split_key;
-mod split_child;
+mod query;
+mod files;
 pub mod salvage;
+
+pub use nodenomad_runs::policy::Policy as CompactionPolicy;
+pub use nodenomad_runs::{CacheUsage, WriterOptions};
 
 pub use apply::{CommittedEntry, CommittedPayload};
 pub use budget::MemoryBudget;
-pub use changes::{ChangeQuery, PendingChanges};
-pub use checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CHECKSUM_KEYS_MAX};
-pub use deletions::{Deletion, Deletions};
-pub use digest::Digest;
 pub use error::StoreError;
-pub use expiring_hashes::{EXPIRING_HASHES_MAX_BYTES, ExpiringHashes};
-pub use feed::{CHANGE_CACHE_MAX_BYTES, ChangeListener, FeedBudget};
+pub use files::inspection::inspect;
+pub use files::recovered_file::write_recovered_file;
+pub use files::scrub::ScrubbedPart;
+pub use files::split_child::{ChildFile, is_incomplete_child, remove_incomplete_child};
+pub use files::transfer::{RunExport, RunImport};
+pub use files::tree_file::is_tree_file;
 pub use handle::{DigestPace, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions};
-pub use inspection::inspect;
 pub use lsm::compaction::DueCompaction;
 pub use lsm::directory::{RUN_SUFFIX, RunLayout, RunOptions};
 pub use lsm::snapshot::RunStats;
-pub use nodenomad_runs::policy::Policy as CompactionPolicy;
-pub use nodenomad_runs::{CacheUsage, WriterOptions};
 pub use projection::Projection;
-pub use read::{RecentChanges, ScanOptions, ScanPage};
-pub use recovered_file::write_recovered_file;
-pub use scrub::ScrubbedPart;
-pub use split_child::{ChildFile, is_incomplete_child, remove_incomplete_child};
-pub use stats::StoreStats;
-pub use transfer::{RunExport, RunImport};
-pub use tree_file::is_tree_file;
+pub use query::changes::{ChangeQuery, PendingChanges};
+pub use query::checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CHECKSUM_KEYS_MAX};
+pub use query::digest::Digest;
+pub use query::read::{RecentChanges, ScanOptions, ScanPage};
+pub use query::stats::StoreStats;
+pub use tracking::deletions::{Deletion, Deletions};
+pub use tracking::expiring_hashes::{EXPIRING_HASHES_MAX_BYTES, ExpiringHashes};
+pub use tracking::feed::{CHANGE_CACHE_MAX_BYTES, ChangeListener, FeedBudget};
 
 #[cfg(test)]
 mod tests;

@@ -56,7 +56,7 @@
 //! - A missing log is not mistaken for an empty log: guarded by
 //!   `cluster::node::a_node_whose_data_is_gone_does_not_start`.
 //! - Every admitted write fits in a segment: guarded by
-//!   `node::serve::writes::tests::the_largest_write_fits_the_log_and_the_wire`, and a larger one is refused
+//!   `node::serve::data::writes::tests::the_largest_write_fits_the_log_and_the_wire`, and a larger one is refused
 //!   in `group_log::append`.
 //!
 //! ## Design

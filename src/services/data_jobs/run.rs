@@ -15,7 +15,7 @@ use nodenomad_model::metadata::access::Rule;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{Failure, FailureCode, OnBehalfOf, request};
-use nodenomad_node::meta::controller::data_jobs::JobActivity;
+use nodenomad_node::meta::controller::records::data_jobs::JobActivity;
 use nodenomad_node::run::server::NodeHandle;
 use parking_lot::Mutex;
 use prost::Message;

@@ -3,7 +3,7 @@
 use nodenomad_model::metadata::access;
 use nodenomad_net::identity;
 use nodenomad_node::features::{audit, authentication};
-use nodenomad_node::meta::controller::{credentials, logins};
+use nodenomad_node::meta::controller::security::{credentials, logins};
 use nodenomad_node::meta::token_use;
 
 use super::{NO_TEST, Row, bytes, ms};

@@ -3,7 +3,7 @@
 use nodenomad_backup::{create, export, history_restore, location};
 use nodenomad_model::metadata::backup;
 use nodenomad_model::shard::retention;
-use nodenomad_node::meta::controller::backups;
+use nodenomad_node::meta::controller::records::backups;
 use nodenomad_store as store;
 
 use super::{NO_TEST, Row, bytes, duration, ms};

@@ -27,7 +27,7 @@ pub fn rows() -> Vec<Row> {
         ),
         (
             "size of one operation of a transaction, including the value in its condition",
-            bytes(private_constant("src/node/serve/transactions.rs", "OPERATION_MAX_BYTES")),
+            bytes(private_constant("src/node/serve/data/transactions.rs", "OPERATION_MAX_BYTES")),
             "rejected",
             TRANSACTIONS,
         ),

@@ -5,7 +5,7 @@ use nodenomad_model::jobs::data_job::{
     UNFINISHED_MAX,
 };
 use nodenomad_model::metadata::backup::{HELD_MAX_BYTES, HELD_MAX_TIMES};
-use nodenomad_node::meta::controller::data_job_plans::JOB_REQUEST_MAX_BYTES;
+use nodenomad_node::meta::controller::records::data_job_plans::JOB_REQUEST_MAX_BYTES;
 use nodenomad_operator::KEPT_KEYS_MAX;
 
 use super::{NO_TEST, Row, bytes, ms};

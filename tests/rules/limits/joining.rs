@@ -8,7 +8,7 @@ use nodenomad_model::metadata::token;
 use nodenomad_model::schedule::formation::decision::FOUNDERS_MAX;
 use nodenomad_model::schedule::formation::secret::REVOKED_MAX;
 use nodenomad_net::identity;
-use nodenomad_node::meta::controller::tokens;
+use nodenomad_node::meta::controller::members::tokens;
 use nodenomad_node::meta::join;
 use nodenomad_node::run::server::lan;
 

@@ -1,6 +1,6 @@
 //! Limits on Lua scripts in the Redis gateway.
 
-use nodenomad_node::meta::controller::scripts;
+use nodenomad_node::meta::controller::records::scripts;
 use nodenomad_redis::script::{
     cache, calls, engine, functions, interpreter, json, libraries, library, pattern, time_limit, value,
 };

@@ -36,7 +36,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const FILE: &str = "docs/reference/limits.md";
-const BACKLOG_FILE: &str = "src/node/store/backlog.rs";
+const BACKLOG_FILE: &str = "src/node/store/tracking/backlog.rs";
 
 const HEAD: &str = "\
 # Limits

@@ -74,7 +74,7 @@ pub fn rows() -> Vec<Row> {
         ),
         (
             "history of one key in a shard that a merge copies",
-            bytes(private_constant("src/node/store/merge.rs", "KEY_HISTORY_MAX_BYTES")),
+            bytes(private_constant("src/node/store/files/merge.rs", "KEY_HISTORY_MAX_BYTES")),
             "the merge cannot finish until the old versions expire",
             "node::store::tests::read_costs::a_long_history_of_large_values_is_read_only_as_far_as_needed",
         ),

@@ -26,7 +26,7 @@
 //! ## Invariants and what guards each
 //!
 //! - Every kind of request has an authorization rule: guarded by
-//!   `node::serve::permissions::tests::every_request_against_every_role`.
+//!   `node::serve::access::permissions::tests::every_request_against_every_role`.
 //! - Permissions match the rules exactly: guarded by `permissions::tests::permissions_match_the_rules`.
 //! - At least one user can always change permissions: guarded by
 //!   `directory::tests::access_admin_needs_an_unexpired_credential`.

@@ -13,7 +13,7 @@ use nodenomad_net::wire::{AdminReply, MigrationStatus, WhyGet, why_get::What};
 
 use super::Controller;
 use super::admin::AdminError;
-use super::migrations::ended_status;
+use super::shards::migrations::ended_status;
 use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::leaders;
 

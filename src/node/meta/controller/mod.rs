@@ -11,29 +11,29 @@
 //!
 //! | Responsibility | Module | Rules |
 //! |---|---|---|
-//! | keep the shard map consistent with what shards and nodes report | [`map_repair`] | `job::shard_record` |
-//! | place replicas on nodes | [`placement`] | `placement` |
-//! | record the labels of nodes; move idle shards to the cold tier | [`labels`], [`tiering`] | `label`, `tiering` |
-//! | execute jobs: membership changes, splits and merges | [`jobs`], [`membership_changes`], [`splits`], [`merges`] | `job` |
+//! | keep the shard map consistent with what shards and nodes report | [`shards::map_repair`] | `job::shard_record` |
+//! | place replicas on nodes | [`shards::placement`] | `placement` |
+//! | record the labels of nodes; move idle shards to the cold tier | [`members::labels`], [`shards::tiering`] | `label`, `tiering` |
+//! | execute jobs: membership changes, splits and merges | [`shards::jobs`], [`shards::membership_changes`], [`shards::splits`], [`shards::merges`] | `job` |
 //! | report stalled jobs, and end those that block a repair | `stalls` | `stall` |
-//! | run operators' migrations and plans | [`migrations`], [`plans`] | `job::migration`, `job::plan` |
-//! | recover shards that have lost their quorum | [`recovery_plans`], [`recoveries`] | `recovery` |
-//! | split and merge shards automatically | [`sizing`] | `sizing` |
-//! | change data classes, and split shards at their prefixes | [`classes`] | `class` |
+//! | run operators' migrations and plans | [`shards::migrations`], [`shards::plans`] | `job::migration`, `job::plan` |
+//! | recover shards that have lost their quorum | [`shards::recovery_plans`], [`shards::recoveries`] | `recovery` |
+//! | split and merge shards automatically | [`shards::sizing`] | `sizing` |
+//! | change data classes, and split shards at their prefixes | [`shards::classes`] | `class` |
 //! | balance load and size | `balancing` | `balance` |
-//! | balance the leadership of idle shards, and follow the workload | [`leadership`] | `leadership`, `workload` |
-//! | set marked replicas aside | [`damage`] | `scrub` |
-//! | open a new cluster, and remove members that were replaced | [`formation`] | `formation` |
-//! | change the rules for writes | [`fences`], [`schemas`] | `fence` |
-//! | create and drop materialized views | [`views`] | `materialized`, `fence` |
-//! | plan data jobs, and keep their records | [`data_job_plans`], [`data_jobs`] | `bulk`, `data_job` |
-//! | raise the cluster version | [`upgrade`] | `version` |
-//! | manage users and their roles, certificates, tokens and passwords | [`access`], [`credentials`], [`logins`] | `access` |
-//! | change the owners of views and backups | [`owners`] | `work_owner` |
-//! | rotate the certificate authority | [`rotation`] | |
-//! | serve admin requests | [`admin`], which dispatches to [`tokens`], [`settings`], [`scripts`], [`nodes`], [`forecasts`], [`explain`] and the modules above | |
+//! | balance the leadership of idle shards, and follow the workload | [`shards::leadership`] | `leadership`, `workload` |
+//! | set marked replicas aside | [`shards::damage`] | `scrub` |
+//! | open a new cluster, and remove members that were replaced | [`members::formation`] | `formation` |
+//! | change the rules for writes | [`records::fences`], [`records::schemas`] | `fence` |
+//! | create and drop materialized views | [`records::views`] | `materialized`, `fence` |
+//! | plan data jobs, and keep their records | [`records::data_job_plans`], [`records::data_jobs`] | `bulk`, `data_job` |
+//! | raise the cluster version | [`members::upgrade`] | `version` |
+//! | manage users and their roles, certificates, tokens and passwords | [`security::access`], [`security::credentials`], [`security::logins`] | `access` |
+//! | change the owners of views and backups | [`security::owners`] | `work_owner` |
+//! | rotate the certificate authority | [`security::rotation`] | |
+//! | serve admin requests | [`admin`], which dispatches to [`members::tokens`], [`records::settings`], [`records::scripts`], [`members::nodes`], [`shards::forecasts`], [`explain`] and the modules above | |
 //!
-//! [`placement_client`] sends steps to a shard's leader, and [`progress`] tracks the progress of migrations.
+//! [`shards::placement_client`] sends steps to a shard's leader, and [`shards::migration_progress`] tracks the progress of migrations.
 //!
 //! ## Invariants and what guards each
 //!
@@ -46,49 +46,11 @@
 //! - A new meta leader measures each node's silence from its own election: guarded by
 //!   `cluster::node::a_new_meta_leader_counts_silence_from_its_election`.
 
-pub mod placement_client;
-pub mod progress;
-mod stalls;
 pub mod admin;
-pub mod fences;
-pub mod data_job_plans;
-pub mod data_jobs;
-pub mod schemas;
-pub mod tokens;
-pub mod settings;
-pub mod scripts;
-pub mod backups;
-pub mod nodes;
-pub mod formation;
-pub mod map_repair;
-pub mod shard_size;
-pub mod placement;
-pub mod migrations;
-pub mod forecasts;
-pub mod labels;
-pub mod tiering;
-pub mod plans;
-pub mod splits;
-mod link_steps;
-pub mod merges;
-pub mod available_writes;
-pub mod classes;
-pub mod membership_changes;
-pub mod jobs;
-pub mod sizing;
-pub mod views;
-pub mod recoveries;
-pub mod recovery_plans;
-pub mod history_cuts;
-pub mod leadership;
-mod balancing;
-pub mod damage;
-pub mod upgrade;
-pub mod owners;
-pub mod access;
-pub mod credentials;
-pub mod logins;
-pub mod rotation;
+pub mod records;
+pub mod members;
+pub mod shards;
+pub mod security;
 pub mod explain;
 
 use std::collections::BTreeSet;
@@ -110,18 +72,18 @@ use super::recovery_agent::RecoveryAgent;
 use super::reports::leaders::leaders;
 use super::reports::{NodeReports, REPORT_INTERVAL};
 use crate::metadata_view::{ClusterMetadata, ClusterView};
-use backups::LocationProbes;
-use balancing::LoadBalancer;
-use data_jobs::JobActivities;
-use leadership::LeaderBalancer;
-use placement::RebalanceCache;
-use placement_client::PlacementClient;
-use progress::ProgressTracker;
-use sizing::ShardSizer;
-use splits::{displaced_replicas, lost_child_replicas};
-use stalls::StallTracker;
-use tiering::UsageTracker;
-use upgrade::UpgradeTracker;
+use members::upgrade::UpgradeTracker;
+use records::backups::LocationProbes;
+use records::data_jobs::JobActivities;
+use shards::balancing::LoadBalancer;
+use shards::leadership::LeaderBalancer;
+use shards::migration_progress::ProgressTracker;
+use shards::placement::RebalanceCache;
+use shards::placement_client::PlacementClient;
+use shards::sizing::ShardSizer;
+use shards::splits::{displaced_replicas, lost_child_replicas};
+use shards::stalls::StallTracker;
+use shards::tiering::UsageTracker;
 
 /// Interval between rounds while there is work to do.
 const ROUND_INTERVAL: Duration = Duration::from_millis(300);

@@ -8,7 +8,7 @@
 //! | choose shards that were requested, are marked, or are due | this worker | Each node scrubs one replica at a time. |
 //! | verify the files, and compare the digests | `shard`, through `ScrubStep` calls | Damaged replicas are *marked*. |
 //! | record the time | `SystemKey::Scrub` | Only a shard whose replicas are all sound gets a record. |
-//! | transfer leadership, and set marked replicas aside | [`crate::meta::controller::damage`] | Placement replaces them. |
+//! | transfer leadership, and set marked replicas aside | [`crate::meta::controller::shards::damage`] | Placement replaces them. |
 //!
 //! The records are the only progress that is stored, so a restart or a new meta leader repeats at most the shards in
 //! progress. A shard without a record counts from the creation of the cluster, so the child of a split is scrubbed

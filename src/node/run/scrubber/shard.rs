@@ -18,7 +18,7 @@ use nodenomad_net::wire::{Integrity, ReplicaScrub, ScrubPosition, ScrubStepReply
 use nodenomad_replication::scrub::describe;
 use tokio::time::{Instant, sleep};
 
-use crate::meta::controller::damage::leader_among;
+use crate::meta::controller::shards::damage::leader_among;
 use crate::meta::reports::leaders::leaders;
 use crate::serve::NodeRequestHandler;
 

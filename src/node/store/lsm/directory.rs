@@ -21,7 +21,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::backend::CorruptionFlag;
 use crate::engine::EngineError;
-use crate::permanent_keys::PermanentKeyTable;
+use crate::tracking::permanent_keys::PermanentKeyTable;
 
 /// The suffix of run files.
 pub const RUN_SUFFIX: &str = ".run";

@@ -16,8 +16,8 @@ use super::directory::RunDirectory;
 use super::manifest::{Manifest, Partition, stored_key};
 use super::summary::{Bucket, Summary};
 use crate::engine::FrozenState;
+use crate::memory::version_chain::VersionChain;
 use crate::record;
-use crate::version_chain::VersionChain;
 
 /// At least about this many keys of each partition are looked up.
 const PARTITION_SAMPLE_KEYS: usize = 16;

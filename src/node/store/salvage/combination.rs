@@ -19,7 +19,7 @@ use super::replica::SalvagedStore;
 use super::stored::{Window, push_merged, rest_of};
 use crate::engine::EngineError;
 use crate::error::StoreError;
-use crate::read::ScanPage;
+use crate::query::read::ScanPage;
 
 /// The rows of a page, and the bytes after which it ends.
 const PAGE_ROWS: usize = 4096;

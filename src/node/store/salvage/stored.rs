@@ -17,13 +17,13 @@ use redb::{ReadableDatabase, ReadableTable};
 use crate::backend::CorruptionFlag;
 use crate::database::{CACHE_BYTES, OpenDatabase, catch_corruption, read_header, read_state};
 use crate::engine::EngineError;
+use crate::files::tree_file::{TREE_CACHE_BYTES, TreeFile};
 use crate::handle::FILE_NAME;
 use crate::lsm::directory::{RunDirectory, RunOptions};
 use crate::lsm::engine::PARTITIONS;
 use crate::lsm::manifest::{StoredPartition, StoredRun, stored_key};
-use crate::memtable::Memtable;
+use crate::memory::memtable::Memtable;
 use crate::record::{self, FileHeader};
-use crate::tree_file::{TREE_CACHE_BYTES, TreeFile};
 
 /// The rows that a window takes from a B-tree or from the log.
 pub const WINDOW_ROWS: usize = 256;

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::versions::{Model, NAMES, extend, run_step, runtime, step};
 use super::*;
-use crate::feed::EXPIRIES_MAX;
+use crate::tracking::feed::EXPIRIES_MAX;
 
 /// Compares the changes in `range`, up to the highest timestamp, with the model. Returns the timestamp that
 /// the feed reached.

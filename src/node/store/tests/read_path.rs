@@ -6,8 +6,8 @@ use nodenomad_net::rng::Rng;
 
 use super::*;
 use crate::lsm::snapshot::RunSnapshot;
-use crate::memtable::Memtable;
-use crate::memtable_stack::MemtableStack;
+use crate::memory::memtable::Memtable;
+use crate::memory::memtable_stack::MemtableStack;
 
 fn user_keys() -> KeyRange {
     KeyRange::new(Key::FIRST_USER, None)

@@ -277,7 +277,7 @@ async fn digest_differs_when_rows_or_state_differ() {
 
 #[tokio::test]
 async fn scan_over_deleted_rows_ends_the_page_early_and_continues() {
-    use crate::read::SCAN_KEYS_MAX;
+    use crate::query::read::SCAN_KEYS_MAX;
     let store = open_large(&RamDisk::default(), "s");
     let mut log = Log::new();
     let names: Vec<_> = (0..SCAN_KEYS_MAX + 10).map(|n| format!("k{n:06}")).collect();
@@ -305,7 +305,7 @@ type LiveKeys = BTreeMap<Key, Timestamp>;
 
 /// Compares paged scans of `range` with the model, in both directions and with several page sizes.
 fn assert_scans_match(store: &Store, range: &KeyRange, at: Option<Timestamp>, model: &LiveKeys, case: &str) {
-    use crate::read::SCAN_KEYS_MAX;
+    use crate::query::read::SCAN_KEYS_MAX;
     let sizes = [7, 64, 65, 1000, SCAN_KEYS_MAX, usize::MAX].map(|limit| (limit, usize::MAX));
     for (limit, max_bytes) in sizes.into_iter().chain([(100, 600)]) {
         for reverse in [false, true] {
@@ -325,8 +325,9 @@ fn assert_scans_match(store: &Store, range: &KeyRange, at: Option<Timestamp>, mo
 
 #[tokio::test]
 async fn paged_scans_match_a_btree_map() {
-    use crate::read::SCAN_KEYS_MAX;
     use nodenomad_net::rng::Rng;
+
+    use crate::query::read::SCAN_KEYS_MAX;
     let keys = SCAN_KEYS_MAX as u64 + 900;
     let name = |n: u64| format!("k{n:06}");
     for seed in 1..=2 {

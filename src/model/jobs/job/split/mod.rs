@@ -6,7 +6,7 @@
 //!
 //! A single entry in the parent's log performs the split. From that entry on, the parent's range ends before
 //! the split key, and the parent stores the child's initial state. Each parent replica creates the child
-//! replica on its node from its own data (`node::store::split_child`). The entry also names
+//! replica on its node from its own data (`node::store::files::split_child`). The entry also names
 //! the leader of the child's first term, which avoids an election: all child replicas are created as having
 //! voted for that leader (`node::replica::split_child`).
 //!

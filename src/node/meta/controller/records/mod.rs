@@ -1,0 +1,12 @@
+//! Admin requests that store definitions in the cluster metadata: schemas, views, settings, scripts, backups and data jobs.
+
+pub mod fences;
+pub mod data_job_plans;
+pub mod data_jobs;
+pub mod schemas;
+pub mod settings;
+pub mod scripts;
+pub mod backups;
+pub mod available_writes;
+pub mod views;
+pub mod history_cuts;

@@ -23,11 +23,11 @@ use nodenomad_net::transport::quic::{BindError, QuicTransport, Security};
 use nodenomad_net::transport::{Address, Transport};
 use serde::{Deserialize, Serialize};
 
-use super::cert_renewal::RenewingTransport;
-use super::cluster::Options;
 use super::error::Error;
 use super::kv::Client;
 use super::private_file;
+use super::request::cert_renewal::RenewingTransport;
+use super::request::cluster::Options;
 
 /// Maximum number of endpoints in a context.
 pub const ENDPOINTS_MAX: usize = 64;

@@ -16,17 +16,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::{sleep, timeout};
-
-use super::cert_renewal::RenewingTransport;
-use super::cluster::Options;
-use super::context::{Context, ContextError, FileError};
-use super::kv::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Identity;
 use nodenomad_net::transport::{Address, Class, ConnectError, Connection, Transport, TransportCounts};
+use tokio::time::{sleep, timeout};
+
+use super::context::{Context, ContextError, FileError};
+use super::kv::Client;
+use super::request::cert_renewal::RenewingTransport;
+use super::request::cluster::Options;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new connection waits for the file, whose file system may hang.

@@ -2,7 +2,7 @@
 //!
 //! Each operation is linearizable unless the caller or a data class requests a weaker read. It is retried until it gets a
 //! response or times out, and is applied at most once. Keys and values are validated before anything is sent.
-//! To write many keys, see [`super::batch`].
+//! To write many keys, see [`super::data::batch`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{self as net, reply, request};
 
-use super::cluster::{Cluster, Options};
 use super::error::{Cause, Error};
 use super::local_node::{Delegation, LocalNode};
-use super::retry::{Retry, RetryKind};
-use super::routing::ReplicaChoice;
-use super::shared_get::Sharing;
-use super::write::WriteOutcome;
+use super::request::cluster::{Cluster, Options};
+use super::request::retry::{Retry, RetryKind};
+use super::request::routing::ReplicaChoice;
+use super::request::shared_get::Sharing;
+use super::request::write::WriteOutcome;
 
 /// Maximum number of additional keys in one get request.
 const KEYS_MAX: usize = 1024;

@@ -48,7 +48,7 @@
 //!   failure: guarded by
 //!   `tests::writes::one_attempt_in_doubt_makes_all_later_failures_unknown`,
 //!   `tests::writes::definite_failures_until_the_deadline_are_reported_as_failed`,
-//!   `tests::writes::evicted_client_in_doubt_reports_unknown`, `retry::tests::write_stays_in_doubt_after_later_failures`.
+//!   `tests::writes::evicted_client_in_doubt_reports_unknown`, `request::retry::tests::write_stays_in_doubt_after_later_failures`.
 //! - A write that the client retries is never applied twice: guarded by
 //!   `tests::writes::counter_is_exact_despite_random_message_loss`,
 //!   `tests::writes::delayed_attempt_after_the_response_has_no_effect`,
@@ -75,7 +75,7 @@
 //!   by `tests::writes::writes_in_progress_are_bounded`,
 //!   `tests::batches::batch_is_sent_in_bounded_writes_per_shard`,
 //!   `tests::writes::redirect_loop_does_not_cause_a_retry_storm`,
-//!   `retry::tests::immediate_redirects_are_bounded_and_backoff_ends_at_the_deadline`.
+//!   `request::retry::tests::immediate_redirects_are_bounded_and_backoff_ends_at_the_deadline`.
 //!
 //! The client relies on a transport that authenticates the peer, on `CallError::NotSent` meaning that the
 //! request was not sent, and on servers reporting "nothing was changed" only when that is true. It stores
@@ -146,62 +146,21 @@
 
 #![warn(missing_docs)]
 #![forbid(unsafe_code)]
+
 pub mod error;
 mod effects;
-mod warnings;
 pub mod map;
-mod session;
-mod pool;
-mod congestion;
-mod retry;
-mod request_queue;
-mod cert_renewal;
 #[doc(hidden)]
 pub mod local_node;
-mod cluster;
-mod cut_off;
-mod failover;
-mod routing;
-mod shared_get;
-mod shared_write;
-mod write;
+mod request;
 mod kv;
-mod claim;
-mod batch;
-mod range;
-mod count;
-mod memory_tier;
-mod tier_change;
-mod scan;
-mod txn;
-mod indexed_write;
 #[doc(hidden)]
-pub mod index_reader;
-#[doc(hidden)]
-pub mod forward;
-mod watch;
+pub mod data;
+mod coordination;
 pub mod pubsub;
-mod cache;
-mod outbox;
-mod available;
-mod batch_report;
-mod multi_get;
 pub mod types;
-mod versions;
-mod checksum;
-mod admin;
-mod expiry;
 pub mod schema;
-mod class;
-mod lease;
-mod lock;
-mod registration;
-mod bulk;
-mod data_jobs;
-mod deletion;
-mod scrub;
-mod recovery;
-mod diagnostics;
+mod management;
 #[doc(hidden)]
 pub mod private_file;
 pub mod context;
@@ -209,56 +168,56 @@ mod context_file;
 #[doc(hidden)]
 pub mod login;
 
-#[doc(hidden)]
-pub use admin::StatusDetails;
-pub use available::WriteState;
-pub use batch::{BatchOperation, BatchSummary, Batcher};
-pub use batch_report::{BatchReport, BatchState};
-pub use cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
-#[doc(hidden)]
-pub use class::UnfitKeys;
-pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 pub use context::{Context, ContextError};
 pub use context_file::OpenError;
+pub use coordination::cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
+pub use coordination::lease::LeaseLost;
 #[doc(hidden)]
-pub use count::name_between;
+pub use coordination::lock::{AcquireStep, Contender, StepOutcome, StoredLock};
+pub use coordination::lock::{Lock, LockGrant, LockOptions};
+pub use data::available::WriteState;
+pub use data::batch::{BatchOperation, BatchSummary, Batcher};
+pub use data::batch_report::{BatchReport, BatchState};
 #[doc(hidden)]
-pub use data_jobs::{OnJobStatus, StartedJob, job_error};
-pub use deletion::PrefixDeletion;
+pub use data::count::name_between;
+#[doc(hidden)]
+pub use data::memory_tier::MemoryOutcome;
 #[doc(hidden)]
 pub use effects::Effects;
 pub use error::{Cause, Error, ErrorOutcome, Reason};
 #[doc(hidden)]
 pub use kv::Meter;
 pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptions, Value};
-pub use lease::LeaseLost;
 #[doc(hidden)]
-pub use lock::{AcquireStep, Contender, StepOutcome, StoredLock};
-pub use lock::{Lock, LockGrant, LockOptions};
+pub use management::admin::StatusDetails;
+#[doc(hidden)]
+pub use management::class::UnfitKeys;
+#[doc(hidden)]
+pub use management::data_jobs::{OnJobStatus, StartedJob, job_error};
+pub use management::deletion::PrefixDeletion;
 pub use map::ClusterMap;
-#[doc(hidden)]
-pub use memory_tier::MemoryOutcome;
+pub use nodenomad_model::data::feed::{Change, ChangeKind, ChangeSet};
 pub use nodenomad_model::requests::trace_parent::TraceParent;
 pub use nodenomad_model::shard::txn::{ParseTransactionNameError, TransactionName};
+pub use request::cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 
-pub use nodenomad_model::data::feed::{Change, ChangeKind, ChangeSet};
-pub use outbox::Overlay;
-pub use range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
 #[doc(hidden)]
-pub use registration::RegisteredKey;
-pub use registration::Registration;
-pub use scan::{Scan, ScanPage, ScanRange};
-pub use session::IN_FLIGHT_MAX;
+pub use coordination::registration::RegisteredKey;
+pub use coordination::registration::Registration;
+pub use data::outbox::Overlay;
+pub use data::range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
+pub use data::scan::{Scan, ScanPage, ScanRange};
 #[doc(hidden)]
-pub use txn::RANGE_MAX_BYTES;
-pub use txn::{
+pub use data::txn::RANGE_MAX_BYTES;
+pub use data::txn::{
     BranchOperation, BranchOutcome, BranchResult, Branches, Draft, FinalizedTxn, PlannedWrite, Snapshot,
     TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, TRIES_MAX, TRIES_WITHIN, TransactionOutcome, Txn,
 };
+pub use request::session::IN_FLIGHT_MAX;
 #[doc(hidden)]
-pub use warnings::Warnings;
+pub use request::warnings::Warnings;
 
-pub use watch::Watch;
+pub use coordination::watch::Watch;
 
 #[cfg(test)]
 mod tests;

@@ -34,13 +34,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
-use prost::Message as _;
-use tokio::time::{Instant, timeout, timeout_at};
-
-use super::cluster::Cluster;
-use super::error::{Cause, Error};
-use super::kv::Client;
-use super::retry::{AttemptError, Retry, RetryAction, RetryKind};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::{CallError, FrameStream, INLINE_MAX_BYTES, open_stream};
@@ -51,6 +44,13 @@ use nodenomad_net::wire::{
     ChannelFrame, ChannelMessage, ChannelPublish, ChannelPublishReply, ChannelRefusal, ChannelSubscribe,
     Failure,
 };
+use prost::Message as _;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::error::{Cause, Error};
+use super::kv::Client;
+use super::request::cluster::Cluster;
+use super::request::retry::{AttemptError, Retry, RetryAction, RetryKind};
 
 /// How long a publication waits for a connection before it tries another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

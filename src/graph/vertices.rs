@@ -8,7 +8,7 @@ use std::fmt;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use nodenomad_client::index_reader::{
+use nodenomad_client::data::index_reader::{
     ENTRIES_MAX, IndexChoice, IndexRequest, KEYS_MAX_BYTES, OrderedLookup, OrderedStep, SortKey,
 };
 use nodenomad_client::{Error, ScanRange};

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
 
-use nodenomad_client::index_reader::intervals_of;
+use nodenomad_client::data::index_reader::intervals_of;
 use nodenomad_client::schema::{JsonType, Shape};
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{ViewList, ViewRequest, admin_request, view_request};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
-use nodenomad_client::index_reader::{OrderedKeys, OrderedStep};
+use nodenomad_client::data::index_reader::{OrderedKeys, OrderedStep};
 use nodenomad_client::{Client, Error, ScanPage};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;

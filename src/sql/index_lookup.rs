@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use nodenomad_client::index_reader::{ENTRIES_MAX, IndexRequest, KEYS_MAX_BYTES, OrderedLookup, SortKey};
+use nodenomad_client::data::index_reader::{
+    ENTRIES_MAX, IndexRequest, KEYS_MAX_BYTES, OrderedLookup, SortKey,
+};
 use nodenomad_client::{Client, Error, RangeQuery};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::KeyRange;

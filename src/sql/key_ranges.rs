@@ -4,7 +4,7 @@
 
 use std::ops::Bound;
 
-use nodenomad_client::index_reader::{Interval, intervals_of, prefix_of};
+use nodenomad_client::data::index_reader::{Interval, intervals_of, prefix_of};
 use nodenomad_model::data::key::{KEY_MAX_BYTES, Key, KeyRange};
 use nodenomad_query::{Expr, Value};
 

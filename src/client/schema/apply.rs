@@ -16,10 +16,10 @@ use nodenomad_schema::{
 use super::check::{Duplicates, validate};
 use super::error::SchemaError;
 use super::pages::{OnProgress, Phase};
+use crate::data::range::StoredRow;
 use crate::effects::Effects;
 use crate::error::Error;
 use crate::kv::Client;
-use crate::range::StoredRow;
 
 /// Minimum time to wait for a change to come into force.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);

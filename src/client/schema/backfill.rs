@@ -9,11 +9,11 @@ use nodenomad_model::wire::{Check, Delete, Operation, Owner, Transaction, operat
 use nodenomad_schema::{RowRole, StoredSchema};
 
 use super::pages::{OnProgress, Phase};
+use crate::data::range::StoredRow;
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
-use crate::range::StoredRow;
-use crate::retry::{Retry, RetryKind};
-use crate::write::WriteOutcome;
+use crate::request::retry::{Retry, RetryKind};
+use crate::request::write::WriteOutcome;
 
 pub(super) fn operation_on(key: &Key, change: operation::Change) -> Operation {
     Operation { key: key.to_bytes(), condition: None, change: Some(change) }

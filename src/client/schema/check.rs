@@ -11,9 +11,9 @@ use nodenomad_schema::{Schema, StoredSchema, Violation};
 use super::error::SchemaError;
 use super::pages::{OnProgress, Page, Phase};
 use super::rewrite::parse_row;
+use crate::data::range::StoredRow;
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
-use crate::range::StoredRow;
 
 /// Maximum number of problems that a report describes.
 pub const EXAMPLES_MAX: usize = 10;

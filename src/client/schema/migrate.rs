@@ -21,10 +21,10 @@ use super::pages::{OnProgress, PAGE_ROWS, Phase};
 use super::preview::{Checked, MigrateOptions};
 use super::progress::{Details, MIGRATION_MARKS_SINCE, Progress};
 use super::rewrite::Migration;
+use crate::data::range::StoredRow;
 use crate::effects::Effects;
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
-use crate::range::StoredRow;
 
 fn read_of(key: &Key) -> ReadSetEntry {
     ReadSetEntry { what: Some(read_set_entry::What::Key(key.to_bytes())), ..ReadSetEntry::default() }

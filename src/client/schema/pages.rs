@@ -6,9 +6,9 @@ use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::data::row::RowKind;
 use nodenomad_net::fault::{Knob, knob};
 
+use crate::data::range::{RangeQuery, StoredRow};
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
-use crate::range::{RangeQuery, StoredRow};
 
 /// Maximum number of rows in a page.
 pub(super) const PAGE_ROWS: usize = 512;

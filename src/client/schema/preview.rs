@@ -15,9 +15,9 @@ use super::pages::OnProgress;
 use super::progress::{MIGRATION_MARKS_SINCE, Progress};
 use super::rewrite::{Migration, Rewriter, ValueWord, parse_row};
 use super::unique::{Groups, UniqueValues};
+use crate::data::range::StoredRow;
 use crate::error::Error;
 use crate::kv::Client;
-use crate::range::StoredRow;
 
 /// Number of changed rows that a preview shows.
 pub const PREVIEW_ROWS: usize = 5;

@@ -24,9 +24,9 @@ use prost::Message;
 
 use super::backfill::operation_on;
 use super::rewrite::{Migration, ValueWord};
+use crate::data::range::StoredRow;
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
-use crate::range::StoredRow;
 
 /// From this version on, progress rows record a cut, and the time of the schema's new version.
 pub(super) const MIGRATION_MARKS_SINCE: ClusterVersion = ClusterVersion(6);

@@ -10,9 +10,9 @@ use nodenomad_net::compile_once;
 use nodenomad_net::wire::{SchemaGet, SchemaRequest, admin_request, schema_request};
 use nodenomad_schema::{Schema, StoredSchema};
 
+use crate::data::range::RangeQuery;
 use crate::error::{Cause, Error};
 use crate::kv::Client;
-use crate::range::RangeQuery;
 
 /// The schemas in a response.
 pub(super) struct Records {

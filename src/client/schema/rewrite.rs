@@ -19,7 +19,7 @@ use nodenomad_schema::{
     JsonType, PROPERTY_NESTING_MAX, RowRole, Schema, Shape, StoredSchema, VERTEX_MAX_BYTES,
 };
 
-use crate::range::StoredRow;
+use crate::data::range::StoredRow;
 
 /// Maximum length of the description that each transaction of a migration stores.
 const DESCRIPTION_CHARS_MAX: usize = 300;

@@ -12,7 +12,7 @@ use nodenomad_schema::{StoredSchema, Violation};
 
 use super::check::entries_of;
 use super::rewrite::Migration;
-use crate::range::StoredRow;
+use crate::data::range::StoredRow;
 
 /// Maximum number of rows that a migration changes together because they exchange unique values.
 #[doc(hidden)]

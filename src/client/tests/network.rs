@@ -9,17 +9,17 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use tokio::io::{copy_bidirectional, duplex, split};
-use tokio::sync::{mpsc, watch};
-
-use crate::session::IN_FLIGHT_MAX;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rpc::{ServeLimits, Service, serve};
 use nodenomad_net::transport::{
     Address, Class, ConnectError, Connection, Peer, Pipe, Transport, TransportCounts,
 };
+use parking_lot::Mutex;
+use tokio::io::{copy_bidirectional, duplex, split};
+use tokio::sync::{mpsc, watch};
+
+use crate::request::session::IN_FLIGHT_MAX;
 
 const PIPE_BYTES: usize = 1 << 16;
 /// A host name that resolves to all members.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::fake::{FakeCluster, Fault, failure, key, nodes};
 use super::network::{ALL, MemberState};
-use crate::cluster::{MAP_ATTEMPT_MS, TIMEOUT_DEFAULT_MS};
+use crate::request::cluster::{MAP_ATTEMPT_MS, TIMEOUT_DEFAULT_MS};
 use crate::{Cause, Client, Consistency, Error, Options, RangeQuery, ReadOptions};
 
 const LETTERS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];

@@ -12,7 +12,7 @@ use nodenomad_model::wire::{Outcome, Refusal, Refused};
 use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, reply, request};
 
 use super::fake::{FakeCluster, Fault, failure, identities, nodes};
-use crate::cluster::TIMEOUT_DEFAULT_MS;
+use crate::request::cluster::TIMEOUT_DEFAULT_MS;
 use crate::{Client, Error};
 
 const DIRECT: usize = 8;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::fake::{FakeCluster, Fault, failure, identities, nodes, refused};
 use super::network::MemberState;
-use crate::session::IN_FLIGHT_MAX;
+use crate::request::session::IN_FLIGHT_MAX;
 use crate::{Cas, Client, Error, ErrorOutcome, Expected, PutOptions};
 
 #[tokio::test(start_paused = true)]

@@ -9,10 +9,10 @@ use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::RowKind;
 use nodenomad_net::wire::FailureCode;
 
+use crate::data::outbox::Overlay;
+use crate::data::range::StoredRow;
 use crate::error::{Cause, Error};
 use crate::kv::{Client, FoundRow, Meter, ReadOptions, Value};
-use crate::outbox::Overlay;
-use crate::range::StoredRow;
 
 /// The state of a key that a read sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::available::WriteState;
+use super::data::available::WriteState;
 use super::error::{Cause, Error};
 use super::kv::{Client, Value};
 #[doc(hidden)]

@@ -10,7 +10,7 @@ use nodenomad_net::wire::AvailableWrite;
 use nodenomad_net::wire::available_write::Change;
 
 use super::loaded_key::{LoadedKey, ReadSource};
-use crate::available::WriteState;
+use crate::data::available::WriteState;
 use crate::error::Error;
 use crate::kv::{Client, Value, ttl_to_ms};
 

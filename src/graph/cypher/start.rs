@@ -6,6 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nodenomad_client::data::index_reader::SortKey;
+use nodenomad_query as shared;
+use nodenomad_query::BinaryOp;
+
 use super::pushdown;
 use super::syntax::{Binary, Clause, Expr, Pattern, Projection, Statement};
 use super::value::Value;
@@ -14,9 +18,6 @@ use crate::error::GraphError;
 use crate::filter::Filter;
 use crate::snapshot::GraphSnapshot;
 use crate::vertices::{Lookup, Method};
-use nodenomad_client::index_reader::SortKey;
-use nodenomad_query as shared;
-use nodenomad_query::BinaryOp;
 
 /// The number of values that one lookup in an index reads.
 const LOOKUP_VALUES: usize = 256;

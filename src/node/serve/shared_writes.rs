@@ -1,4 +1,4 @@
-//! Serves a request with several independent writes to one shard. `src/client/shared_write.rs` describes the protocol.
+//! Serves a request with several independent writes to one shard. `src/client/request/shared_write.rs` describes the protocol.
 //!
 //! Each write is authorized, admitted and validated by itself. A write that is refused, or that would have to wait for
 //! anything but its turn and backpressure, is *skipped*: its client sends it again alone, and [`super::data::writes`] then waits,

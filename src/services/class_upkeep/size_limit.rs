@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use nodenomad_client::forward::WriteOutcome;
+use nodenomad_client::data::forward::WriteOutcome;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::{RowKind, Version};

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use nodenomad_client::forward::{Committed, WriteOutcome};
+use nodenomad_client::data::forward::{Committed, WriteOutcome};
 use nodenomad_client::local_node::CallerWriteId;
 use nodenomad_client::{
     Cause, Client, Error, ErrorOutcome, FoundRow, PrefixDeletion, RangeQuery, ReadOptions,

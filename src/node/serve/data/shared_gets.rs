@@ -1,4 +1,4 @@
-//! Serves a get whose keys have separate callers. `src/client/shared_get.rs` describes the protocol.
+//! Serves a get whose keys have separate callers. `src/client/request/shared_get.rs` describes the protocol.
 //!
 //! A request for one shard waits for admission and for a quorum like any get. A request across shards takes one
 //! slot of each shard's gate, and confirms all leaderships with one vote check. It *skips* the keys of a shard that has no

@@ -1,0 +1,64 @@
+//! Tracing and priority of a client's requests, and the diagnostics of one member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nodenomad_model::id::NodeId;
+use nodenomad_model::requests::trace_parent::TraceParent;
+use nodenomad_net::wire::{
+    DebugReply, DebugRequest, Profile, ProfileQuery, RequestContext, SlowQuery, SlowRequest, debug_request,
+    reply, request,
+};
+
+use crate::error::Error;
+use crate::kv::{self, Client};
+use crate::request::retry::{Retry, RetryKind};
+
+impl Client {
+    /// Returns a clone of this client whose requests belong to a trace. If the trace is sampled, the members record
+    /// each read and write in their slow-request logs, however fast it is.
+    pub fn with_trace(&self, trace: TraceParent) -> Client {
+        Client(Arc::new(self.0.with_context(self.0.context.with_trace(trace))), self.1)
+    }
+
+    /// Returns a clone of this client for bulk work. An overloaded member serves its requests less often than those
+    /// of other clients.
+    pub fn in_background(&self) -> Client {
+        Client(Arc::new(self.0.with_context(RequestContext { background: true, ..self.0.context })), self.1)
+    }
+
+    /// Returns the newest records of one member's slow-request log, oldest first.
+    #[doc(hidden)]
+    pub async fn slow_requests(&self, node: NodeId, query: SlowQuery) -> Result<Vec<SlowRequest>, Error> {
+        let retry = Retry::new(RetryKind::Read, self.0.timeout);
+        let reader = self.0.on_behalf_of().map(|caller| request::Extension::SlowLogReader(caller.user));
+        let client = Client(Arc::new(self.0.with_extension(reader)), self.1);
+        Ok(client.debug(retry, node, debug_request::Query::Slow(query)).await?.slow)
+    }
+
+    /// Samples the call stacks of one member for `duration`.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if another profile of that member is in progress.
+    #[doc(hidden)]
+    pub async fn profile(&self, node: NodeId, duration: Duration) -> Result<Profile, Error> {
+        // The one attempt gets the whole time.
+        let retry = Retry::new(RetryKind::Once, duration + self.0.timeout);
+        let query = ProfileQuery { duration_ms: duration.as_millis().try_into().unwrap_or(u32::MAX) };
+        let reply = self.debug(retry, node, debug_request::Query::Profile(query)).await?;
+        reply.profile.ok_or_else(|| kv::unexpected_response(node))
+    }
+
+    async fn debug(
+        &self,
+        mut retry: Retry,
+        node: NodeId,
+        query: debug_request::Query,
+    ) -> Result<DebugReply, Error> {
+        let request = request::Body::Debug(DebugRequest { query: Some(query) });
+        match self.0.call_member(&mut retry, node, request).await? {
+            reply::Body::Debug(reply) => Ok(reply),
+            _ => Err(kv::unexpected_response(node)),
+        }
+    }
+}

@@ -1,14 +1,13 @@
-//! The `Store` handle: shared state, opening and closing, and queries that read no rows.
+//! The `Store` handle: shared state, closing, and queries that read no rows.
 //!
-//! Opening a store removes the leftovers of an interrupted installation, converts a B-tree file, and recovers the state
-//! of the last flush. The store reports when a flush is due, but the caller decides when to flush.
+//! The store reports when a flush is due, but the caller decides when to flush.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use nodenomad_machine::disk::{Disk, newer_format_error};
+use nodenomad_machine::disk::Disk;
 use nodenomad_machine::versions::VersionTracker;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
@@ -19,7 +18,7 @@ use nodenomad_model::shard::evaluate::{LockHolder, ShardState, SplitChild};
 use nodenomad_model::shard::txn::TxnTable;
 use nodenomad_model::wire;
 use nodenomad_net::exec::Exec;
-use nodenomad_net::fault::{Bug, ExtraBug, planted};
+use nodenomad_net::fault::{Bug, planted};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, RwLockReadGuard};
 
@@ -28,8 +27,6 @@ use super::budget::{MemoryBudget, MemoryReservation};
 use super::database::UNFINISHED_SUFFIX;
 use super::engine::{BoxError, EngineError};
 use super::error::{FailedEarlier, StoreError};
-use super::files::conversion::convert;
-use super::files::tree_file::is_tree_file;
 use super::lsm::directory::{RunDirectory, RunOptions};
 use super::lsm::engine::RunEngine;
 use super::lsm::manifest::Manifest;
@@ -41,7 +38,7 @@ use super::tracking::deletions::Deletions;
 use super::tracking::expiring_hashes::ExpiringHashes;
 use super::tracking::feed::{ChangeFeed, FeedBudget};
 use super::tracking::permanent_keys::PermanentKeys;
-use super::writer::{OpenFile, WriterState};
+use super::writer::WriterState;
 
 /// The name of the shard's file in the replica's directory.
 pub const FILE_NAME: &str = "shard.redb";
@@ -200,40 +197,6 @@ pub(super) struct ReadView {
 }
 
 impl Store {
-    /// Opens a replica's store in `dir`, creating the directory and the file if necessary. Converts a B-tree file
-    /// to sorted runs. Blocks.
-    ///
-    /// # Errors
-    /// `Damaged` if the file is corrupt or belongs to another shard. `Failed` on a disk error. Also `NoSpaceToConvert`.
-    pub fn create_or_open(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        shard: ShardId,
-        exec: Exec,
-        options: StoreOptions,
-    ) -> Result<Store, StoreError> {
-        let path = dir.join(FILE_NAME);
-        let corruption = CorruptionFlag::default();
-        let classify = |error| classify_error(&path, error);
-        let directory = prepare_dir(&disk, dir, shard, &options, &corruption).map_err(classify)?;
-        if is_tree_file(&*disk, dir) {
-            convert(&directory, shard, &options.versions)?;
-        }
-        let file = OpenFile::open(&path, &directory, &corruption);
-        if file.is_err() && ExtraBug::RunsOfCorruptManifestRemoved.is_planted() {
-            let _ = directory.remove_unused(|_| false);
-        }
-        let OpenFile { engine, state } = file.map_err(classify)?;
-        check_shard(&state, shard).map_err(classify)?;
-        options
-            .versions
-            .observe(state.version)
-            .map_err(|_| StoreError::Failed(newer_format_error().into()))?;
-        let (snapshot, memory) = (engine.snapshot().clone(), MemtableStack::default());
-        let parts = StoreParts { directory, corruption, engine: Some(engine), snapshot, state, memory };
-        Ok(Store::from_parts(parts, exec, options))
-    }
-
     pub(super) fn from_parts(parts: StoreParts, exec: Exec, options: StoreOptions) -> Store {
         let StoreParts { directory, corruption, engine, snapshot, state, memory } = parts;
         let applier = Applier::new(snapshot.header(), state);
@@ -648,40 +611,6 @@ pub(super) fn classify_error(path: &Path, error: EngineError) -> StoreError {
         EngineError::Disk(source) => StoreError::Failed(source),
         EngineError::Exhausted(_) | EngineError::WouldBlock => StoreError::Failed(error.into()),
     }
-}
-
-/// Removes temporary files from the directory, and creates the shard's file if it does not exist.
-fn prepare_dir(
-    disk: &Arc<dyn Disk>,
-    dir: &Path,
-    shard: ShardId,
-    options: &StoreOptions,
-    corruption: &CorruptionFlag,
-) -> Result<Arc<RunDirectory>, EngineError> {
-    disk.create_dir(dir)?;
-    disk.sync_dir(parent(dir))?;
-    for name in disk.list(dir)? {
-        if [UNFINISHED_SUFFIX, COPY_SUFFIX, RECEIVED_SUFFIX].iter().any(|suffix| name.ends_with(suffix)) {
-            disk.remove(&dir.join(name))?;
-        }
-    }
-    let directory = RunDirectory::new(disk.clone(), dir, &options.runs, corruption)?;
-    match disk.exists(&dir.join(FILE_NAME))? {
-        // A killed process can leave unsynced writes and an unsynced directory entry. Sync both, because the
-        // log may be purged, and runs may be removed, on the basis of the file's contents.
-        true => {
-            disk.open(&dir.join(FILE_NAME), false)?.sync_data()?;
-            disk.sync_dir(dir)?;
-        }
-        false if directory.has_files() => {
-            return Err(EngineError::Damaged("it is missing, although the replica has run files".into()));
-        }
-        false => {
-            let state = ShardState::new(shard).to_wire();
-            write_manifest(&directory, corruption, (FileHeader::new(&state), &state), Manifest::default())?;
-        }
-    }
-    Ok(directory)
 }
 
 /// Durably writes the shard file of a replica that is not open, in place of any other.

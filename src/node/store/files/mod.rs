@@ -7,6 +7,7 @@ pub(super) mod inspection;
 pub(super) mod merge;
 pub(super) mod idle;
 pub(super) mod conversion;
+pub(super) mod open;
 pub(super) mod recovered_file;
 pub(super) mod flush;
 pub(super) mod compaction;

@@ -238,6 +238,8 @@ fn conversion_that_fills_the_disk_removes_its_output() {
             let error = try_open(&disk, "s").err();
             let Some(refused) = disk.repair() else { return assert!(error.is_none() && changes > 10) };
             match error {
+                // The last step is the sync of the rename.
+                Some(_) if !is_tree_file(&disk, Path::new("s")) && refused == Access::Sync => {}
                 Some(StoreError::NoSpaceToConvert { .. }) => {
                     assert_untouched(&disk, fixture.replica.tree().unwrap())
                 }
@@ -261,7 +263,13 @@ fn damaged_tree_is_reported_and_kept() {
                 let before = read_file(disk, Path::new("s"));
                 let Err(error) = try_open(disk, "s") else { return false };
                 assert!(matches!(error, StoreError::Damaged { .. }), "{error:?}");
-                assert_untouched(disk, &before);
+                assert_eq!(disk.list(Path::new("s")).unwrap(), [FILE_NAME]);
+                // A file that is not recognized as a B-tree is opened for writing, which redb notes in its first page.
+                assert!(read_file(disk, Path::new("s")).get(PAGE_BYTES..) == before.get(PAGE_BYTES..));
+                assert!(
+                    matches!(try_open(disk, "s"), Err(StoreError::Damaged { .. })),
+                    "the damage stays visible"
+                );
                 true
             };
             let mut refused = 0;

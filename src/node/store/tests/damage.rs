@@ -185,8 +185,9 @@ pub(super) fn set_format(disk: &RamDisk, format: u32) {
 async fn file_without_a_format_is_damaged_but_one_with_a_newer_format_is_not() {
     let disk = RamDisk::default();
     open(&disk, "s").close().await;
-    set_format(&disk, 0);
-    assert!(matches!(try_open(&disk, "s"), Err(StoreError::Damaged { .. })));
+    let without_format = disk.kill();
+    set_format(&without_format, 0);
+    assert!(matches!(try_open(&without_format, "s"), Err(StoreError::Damaged { .. })));
     set_format(&disk, 99);
     let Err(StoreError::Failed(why)) = try_open(&disk, "s") else {
         panic!("the file was opened or reported as damaged")

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use super::interruptions::{Work, crash};
 use super::*;
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
@@ -36,12 +37,12 @@ fn with_encryption(test: fn()) {
 
 #[test]
 fn power_cut_during_a_flush() {
-    with_encryption(interruptions::interrupted_flush_leaves_the_old_or_the_new_runs);
+    with_encryption(|| crash(Work::Flush));
 }
 
 #[test]
 fn power_cut_during_a_compaction() {
-    with_encryption(interruptions::interrupted_compaction_changes_no_state);
+    with_encryption(|| crash(Work::Compaction));
 }
 
 #[test]
@@ -51,7 +52,7 @@ fn power_cut_during_creation() {
 
 #[test]
 fn power_cut_during_installation() {
-    with_encryption(interruptions::interrupted_installation_leaves_the_old_or_the_new_runs);
+    with_encryption(|| crash(Work::Installation));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use super::*;
 const FINAL_CUTS: u64 = 6;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Work {
+pub(super) enum Work {
     Flush,
     Compaction,
     Installation,
@@ -166,6 +166,11 @@ fn interrupt(work: Work) {
     });
 }
 
+/// Like [`interrupt`], without a full disk. An encrypted disk syncs each new file, and that failure is retried.
+pub(super) fn crash(work: Work) {
+    simulate(small_layout(), async { Case::new(work).await.crash_at_each_operation().await });
+}
+
 /// The part of the test of flushes that needs no fault but the power cut.
 pub(super) async fn cut_power_after_a_flush() {
     let case = Case::new(Work::Flush).await;
@@ -177,17 +182,17 @@ pub(super) async fn cut_power_after_a_flush() {
 }
 
 #[test]
-pub(super) fn interrupted_flush_leaves_the_old_or_the_new_runs() {
+fn interrupted_flush_leaves_the_old_or_the_new_runs() {
     interrupt(Work::Flush);
 }
 
 #[test]
-pub(super) fn interrupted_compaction_changes_no_state() {
+fn interrupted_compaction_changes_no_state() {
     interrupt(Work::Compaction);
 }
 
 #[test]
-pub(super) fn interrupted_installation_leaves_the_old_or_the_new_runs() {
+fn interrupted_installation_leaves_the_old_or_the_new_runs() {
     interrupt(Work::Installation);
 }
 

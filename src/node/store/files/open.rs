@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nodenomad_machine::disk::{Disk, newer_format_error};
-use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::shard::evaluate::ShardState;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::ExtraBug;
 

@@ -10,7 +10,6 @@ mod encrypted;
 mod engines;
 mod existence;
 mod feeds;
-mod fixtures;
 mod flushing;
 mod interruptions;
 mod large_values;

@@ -7,10 +7,10 @@ use nodenomad_model::data::row::{RowKind, Version};
 use nodenomad_model::shard::evaluate::to_row;
 use nodenomad_net::rng::Rng;
 
+use super::conversion::fixtures::Fixture;
 use super::engines::{
     compact_any, numbered, put_rows, random_layout, run_files, run_options, simulate, single_stack_layout,
 };
-use super::fixtures::Fixture;
 use super::*;
 use crate::salvage::{Combination, Origin, SalvagedStore};
 

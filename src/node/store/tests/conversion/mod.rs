@@ -1,10 +1,12 @@
-//! The conversion of B-tree files when their stores open, compared with the recorded results of [`super::fixtures`].
+//! The conversion of B-tree files when their stores open, compared with the recorded results of [`fixtures`].
+
+pub(super) mod fixtures;
 
 use super::damage::set_format;
 use super::engines::{assert_no_unused_files, compact_fully, recover_child, simulate};
-use super::fixtures::{FIXTURES, Fixture, Replica};
 use super::ram_disk::Access;
 use super::*;
+use fixtures::{FIXTURES, Fixture, Replica};
 use nodenomad_machine::disk::Disk;
 
 /// Power cuts after a complete conversion. They differ in what survives of the unsynced changes.

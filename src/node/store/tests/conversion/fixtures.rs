@@ -4,7 +4,7 @@
 
 use nodenomad_model::shard::evaluate::to_row;
 
-use super::*;
+use crate::tests::*;
 
 macro_rules! fixtures {
     ($($name:literal),+ $(,)?) => {

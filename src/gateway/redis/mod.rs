@@ -82,6 +82,7 @@ use nodenomad_gateway::{Caller, Host};
 use nodenomad_net::compile_once;
 use nodenomad_net::listener::{AcceptOutcome, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
+use nodenomad_resp::reply::{Protocol, Reply};
 
 use commands::scan::Cursors;
 pub use connection::client_command::NAME_MAX_BYTES as CLIENT_NAME_MAX_BYTES;
@@ -98,7 +99,6 @@ use connection::tracking_table::TrackingTable;
 use connection::transport::Transport;
 pub use connection::transport::WRITE_TIMEOUT;
 use peer_query::{NoArguments, PeerQuery};
-use reply::{Protocol, Reply};
 use script::ScriptRuntime;
 use topology::Discovery;
 use txn::scheduler::Scheduler;

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use super::data::reads::PARALLEL_READS_MAX;
 
 /// A decoded client request.
-pub(super) struct ClientRequest {
+pub(crate) struct ClientRequest {
     /// The body of the envelope. Every request is routed by it, and needs its permissions.
     pub body: Body,
     pub kind: RequestKind,
@@ -71,7 +71,7 @@ pub(super) enum RequestKind {
 
 /// The connection, the ID and the options of a request.
 #[derive(Clone, Copy)]
-pub(super) struct ClientCall<'a> {
+pub(crate) struct ClientCall<'a> {
     pub from: &'a dyn Connection,
     pub id: u64,
     pub deadline: Instant,

@@ -11,7 +11,7 @@ use super::shared_writes::take_refusals;
 
 /// What a handler adds to its reply, apart from the body that it returns.
 #[derive(Default)]
-pub(super) struct PendingReply {
+pub(crate) struct PendingReply {
     /// Whether a successful status or monitor reply gets the workers of its nodes.
     pub with_workers: bool,
     /// Boxed, because every request in progress has this value.

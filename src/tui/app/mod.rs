@@ -17,7 +17,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::Span;
 use nodenomad_net::wire::{MapReply, MonitorRequest};
 use nodenomad_view::history::MetricsHistory;
-use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};
+use nodenomad_view::view_model::ViewModel;
 use ratatui::layout::{Position, Rect};
 use tokio::time::Instant;
 

@@ -1,7 +1,7 @@
 //! A lint for the project's coding conventions, applied to all of `src/`.
 //!
-//! `workspace.rs` checks the dependencies between crates. This lint checks the import order within a module, each
-//! file's opening comment and length, vague names, calls that must go through an abstraction, leftover
+//! `workspace.rs` checks the dependencies between crates. This lint checks the import order within a module, the
+//! style and size of folders, each file's opening comment and length, vague names, calls that must go through an abstraction, leftover
 //! debugging code, and that every guard named in a module's list of invariants exists. Other text in comments
 //! and strings is ignored. Test code is exempt where a rule says so. The lint scans lines instead of parsing
 //! Rust, so it catches accidental violations but can be evaded on purpose.
@@ -18,6 +18,9 @@ use std::path::Path;
 const LINES_MAX: usize = 600;
 /// A file with more lines of code than this gets a warning.
 const LINES_WARNING: usize = 400;
+/// Maximum entries in each folder of the largest crates, [`GROUPED`].
+const ENTRIES_MAX: usize = 25;
+const GROUPED: &[&str] = &["src/model", "src/node", "src/client"];
 /// Names that are too vague to describe anything.
 const VAGUE_NAMES: &[&str] =
     &["util", "utils", "common", "helper", "helpers", "manager", "managers", "misc", "inner", "base"];
@@ -177,6 +180,35 @@ fn check(files: &[(String, String)]) -> Vec<Violation> {
         violations.extend(check_error_text(source));
         for (line, path) in imports(source) {
             violations.extend(check_order(source, line, &path, &children));
+        }
+    }
+    violations
+}
+
+/// Checks that a module with children is the `mod.rs` of its folder, and that a listing of a folder stays short.
+fn check_folders<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<Violation> {
+    let paths: BTreeSet<&str> = paths.into_iter().collect();
+    let mut folders: BTreeMap<&str, BTreeSet<&Path>> = BTreeMap::new();
+    for entry in paths.iter().flat_map(|path| Path::new(*path).ancestors()) {
+        if let Some(folder) = entry.parent().and_then(Path::to_str) {
+            folders.entry(folder).or_default().insert(entry);
+        }
+    }
+    let mut violations = Vec::new();
+    for (folder, entries) in folders {
+        let mut report = |message| {
+            violations.push(Violation { file: folder.to_owned(), line: 1, rule: "folder", message })
+        };
+        let has_modules = entries.iter().any(|entry| entry.extension().is_some_and(|end| end == "rs"));
+        if has_modules && paths.contains(format!("{folder}.rs").as_str()) {
+            report(format!("move {folder}.rs to {folder}/mod.rs"));
+        }
+        if entries.len() > ENTRIES_MAX && GROUPED.iter().any(|grouped| Path::new(folder).starts_with(grouped))
+        {
+            report(format!(
+                "{} entries, but the limit is {ENTRIES_MAX}: group them in folders",
+                entries.len()
+            ));
         }
     }
     violations
@@ -686,6 +718,7 @@ fn the_house_rules_hold() {
         }
     }
     let mut violations = check(&files);
+    violations.extend(check_folders(files.iter().map(|(path, _)| path.as_str())));
     read_sources(&root.join("tests"), root, &mut files);
     violations.extend(check_guards(&files));
     let list: Vec<String> = violations.iter().map(Violation::to_string).collect();
@@ -736,6 +769,41 @@ fn import_order_within_a_module_is_checked() {
     ] {
         assert_eq!(broken(path, line), [], "{path}: {line}");
     }
+}
+
+/// Each pair of neighboring folders, in the real declarations.
+#[test]
+fn order_of_the_folders_is_checked() {
+    for (root, folders) in [
+        ("src/model", "clock data shard metadata schedule jobs requests reports"),
+        ("src/node", "counters space metadata_view liveness upkeep meta joining features serve metrics run"),
+        ("src/client", "request kv data coordination management"),
+    ] {
+        let module = format!("{root}/mod.rs");
+        let declarations = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&module)).unwrap();
+        let found = |from: &str, to: &str| {
+            let file = (format!("{root}/{from}/file.rs"), format!("//! x\nuse crate::{to}::file::Item;"));
+            let violations = check(&[(module.clone(), declarations.clone()), file]);
+            violations.into_iter().map(|violation| violation.rule).collect::<Vec<_>>()
+        };
+        for pair in folders.split(' ').collect::<Vec<_>>().windows(2) {
+            assert_eq!(found(pair[0], pair[1]), ["order"], "{root}: {pair:?}");
+            assert!(found(pair[1], pair[0]).is_empty(), "{root}: {pair:?}");
+        }
+    }
+}
+
+#[test]
+fn style_and_size_of_folders_are_checked() {
+    assert_eq!(check_folders(["src/net/rpc.rs", "src/net/rpc/tests.rs"]).len(), 1);
+    assert_eq!(check_folders(["src/net/rpc/mod.rs", "src/net/rpc/tests.rs"]), []);
+    let found = |folder: &str, entries| {
+        let paths: Vec<String> = (0..entries).map(|n| format!("{folder}/m{n}/mod.rs")).collect();
+        check_folders(paths.iter().map(String::as_str)).len()
+    };
+    assert_eq!(found("src/node/serve", ENTRIES_MAX), 0);
+    assert_eq!(found("src/node/serve", ENTRIES_MAX + 1), 1);
+    assert_eq!(found("src/cmd", ENTRIES_MAX + 1), 0);
 }
 
 #[test]

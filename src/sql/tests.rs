@@ -128,3 +128,11 @@ fn a_view_refuses_what_it_cannot_maintain() {
         assert_eq!(view(text).err().as_deref(), Some(message), "{text}");
     }
 }
+
+#[test]
+fn every_function_but_typeof_computes_with_a_column() {
+    for (function, is_computed) in [("typeof", false), ("lower", true), ("date", true)] {
+        let query = parse(&format!("SELECT {function}(value) FROM '/u/'")).unwrap();
+        assert_eq!(query.written.hiding.columns, [("value".to_owned(), is_computed)], "{function}");
+    }
+}

@@ -1,9 +1,9 @@
 //! A lint for the project's coding conventions, applied to all of `src/`.
 //!
 //! `workspace.rs` checks the dependencies between crates. This lint checks the import order within a module, the
-//! style and size of folders, each file's opening comment and length, vague names, calls that must go through an abstraction, leftover
-//! debugging code, and that every guard named in a module's list of invariants exists. Other text in comments
-//! and strings is ignored. Test code is exempt where a rule says so. The lint scans lines instead of parsing
+//! style and size of folders, each file's opening comment and length, vague names, calls that must go through an
+//! abstraction, leftover debugging code, and that every guard named in a module's list of invariants exists. Other text
+//! in comments and strings is ignored. Test code is exempt where a rule says so. The lint scans lines instead of parsing
 //! Rust, so it catches accidental violations but can be evaded on purpose.
 //!
 //! The tests at the end of this file run each rule on small examples, to show that the rule detects

@@ -87,6 +87,6 @@ mod tests {
         assert!(edit("false", b"a").await.is_err());
         assert!(edit("ls -l \"$1\" >", b"").await.unwrap().starts_with(b"-rw-------"));
         let folder = String::from_utf8(edit("dirname \"$1\" >", b"").await.unwrap()).unwrap();
-        assert!(folder.contains("nomad-edit-") && !PathBuf::from(folder.trim_end()).exists());
+        assert!(folder.contains("nomad-edit-") && !std::path::Path::new(folder.trim_end()).exists());
     }
 }

@@ -40,7 +40,7 @@ pub(crate) struct ClientRequest {
 }
 
 /// What a request asks for beyond its envelope.
-pub(super) enum RequestKind {
+pub(crate) enum RequestKind {
     /// The envelope is the whole request.
     Plain,
     /// A get whose keys have separate callers.

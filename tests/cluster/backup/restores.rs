@@ -410,7 +410,7 @@ fn a_restore_notices_a_graph_whose_schema_is_hidden() {
         let guards = user.catalog().await.unwrap().guards;
         assert!(matches!(&guards[..], [only] if only.prefix == "/g/"), "{guards:?}");
         let guards_only = CatalogRequest { guards_only: true, ..CatalogRequest::default() };
-        let rows = admin.read_catalog(guards_only).await.unwrap().unwrap().rows;
+        let rows = admin.read_catalog(guards_only).await.unwrap().rows;
         assert_eq!(rows.len(), 1, "the schemas are not read: {rows:?}");
 
         let import = reimport(&world, &user, "/g/Va").await;

@@ -42,7 +42,7 @@
 //! above it. The tests in `tests/rules` check both rules.
 //!
 //! Nondeterminism enters through five abstractions, each with a real and a simulated implementation: the
-//! network (`net::transport`), the disk (`node::disk`), time (`tokio::time` and `node::wall_clock`),
+//! network (`net::transport`), the disk (`node::machine::disk`), time (`tokio::time` and `node::machine::wall_clock`),
 //! randomness (`net::rng`) and threads (`net::exec`). The same code therefore runs in deterministic
 //! simulation, where a seed determines the whole run.
 //!

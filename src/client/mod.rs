@@ -172,52 +172,51 @@ pub use context::{Context, ContextError};
 pub use context_file::OpenError;
 pub use coordination::cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
 pub use coordination::lease::LeaseLost;
-#[doc(hidden)]
-pub use coordination::lock::{AcquireStep, Contender, StepOutcome, StoredLock};
 pub use coordination::lock::{Lock, LockGrant, LockOptions};
+pub use coordination::registration::Registration;
+pub use coordination::watch::Watch;
 pub use data::available::WriteState;
 pub use data::batch::{BatchOperation, BatchSummary, Batcher};
 pub use data::batch_report::{BatchReport, BatchState};
-#[doc(hidden)]
-pub use data::count::name_between;
-#[doc(hidden)]
-pub use data::memory_tier::MemoryOutcome;
-#[doc(hidden)]
-pub use effects::Effects;
+pub use data::outbox::Overlay;
+pub use data::range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
+pub use data::scan::{Scan, ScanPage, ScanRange};
+pub use data::txn::{
+    BranchOperation, BranchOutcome, BranchResult, Branches, Draft, FinalizedTxn, PlannedWrite, Snapshot,
+    TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, TRIES_MAX, TRIES_WITHIN, TransactionOutcome, Txn,
+};
 pub use error::{Cause, Error, ErrorOutcome, Reason};
-#[doc(hidden)]
-pub use kv::Meter;
 pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptions, Value};
-#[doc(hidden)]
-pub use management::admin::StatusDetails;
-#[doc(hidden)]
-pub use management::class::UnfitKeys;
-#[doc(hidden)]
-pub use management::data_jobs::{OnJobStatus, StartedJob, job_error};
 pub use management::deletion::PrefixDeletion;
 pub use map::ClusterMap;
 pub use nodenomad_model::data::feed::{Change, ChangeKind, ChangeSet};
 pub use nodenomad_model::requests::trace_parent::TraceParent;
 pub use nodenomad_model::shard::txn::{ParseTransactionNameError, TransactionName};
 pub use request::cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
+pub use request::session::IN_FLIGHT_MAX;
 
+#[doc(hidden)]
+pub use coordination::lock::{AcquireStep, Contender, StepOutcome, StoredLock};
 #[doc(hidden)]
 pub use coordination::registration::RegisteredKey;
-pub use coordination::registration::Registration;
-pub use data::outbox::Overlay;
-pub use data::range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
-pub use data::scan::{Scan, ScanPage, ScanRange};
+#[doc(hidden)]
+pub use data::count::name_between;
+#[doc(hidden)]
+pub use data::memory_tier::MemoryOutcome;
 #[doc(hidden)]
 pub use data::txn::RANGE_MAX_BYTES;
-pub use data::txn::{
-    BranchOperation, BranchOutcome, BranchResult, Branches, Draft, FinalizedTxn, PlannedWrite, Snapshot,
-    TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, TRIES_MAX, TRIES_WITHIN, TransactionOutcome, Txn,
-};
-pub use request::session::IN_FLIGHT_MAX;
+#[doc(hidden)]
+pub use effects::Effects;
+#[doc(hidden)]
+pub use kv::Meter;
+#[doc(hidden)]
+pub use management::admin::StatusDetails;
+#[doc(hidden)]
+pub use management::class::UnfitKeys;
+#[doc(hidden)]
+pub use management::data_jobs::{OnJobStatus, StartedJob, job_error};
 #[doc(hidden)]
 pub use request::warnings::Warnings;
-
-pub use coordination::watch::Watch;
 
 #[cfg(test)]
 mod tests;

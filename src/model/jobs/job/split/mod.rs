@@ -8,7 +8,7 @@
 //! the split key, and the parent stores the child's initial state. Each parent replica creates the child
 //! replica on its node from its own data (`node::store::files::split_child`). The entry also names
 //! the leader of the child's first term, which avoids an election: all child replicas are created as having
-//! voted for that leader (`node::replica::split_child`).
+//! voted for that leader (`node::replication::replica::split_child`).
 //!
 //! The parent retains the child's data until the split is *finalized*, which requires that every child
 //! replica either exists with complete files or has been replaced.

@@ -42,6 +42,10 @@ fn a_complete_export_is_imported_and_a_truncated_one_is_recognized() {
     assert_eq!(succeeds(target, &format!("{import} -o json")).json()["operations"], 3);
     let redirected = target.command(&["kv", "batch"]).stdin(File::open(&path).unwrap()).output().unwrap();
     assert!(redirected.status.success(), "{redirected:?}");
+    // Both passes over the file use its encoding.
+    let recoded = target.dir().join("recoded.jsonl");
+    fs::write(&recoded, Vec::from_iter(export.text().encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
+    succeeds(target, &format!("kv batch {} --encoding utf-16le", recoded.display()));
     assert_eq!(succeeds(target, "range --complete").lines()[1..5], export.lines()[1..5]);
 
     succeeds(target, "set add /s b");

@@ -46,7 +46,7 @@ pub(super) async fn import(
         progress.finish();
         seen = check.report().warnings;
         seen.iter().for_each(|warning| ui.warn(warning));
-        lines = Lines::new(reopen(&batch.file)?);
+        lines = Lines::with_encoding(reopen(&batch.file)?, batch.encoding);
     }
     // The check has compared the keys of a file already.
     let mut import = start(false, batch.overwrite || size.is_some());

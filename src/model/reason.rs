@@ -1,6 +1,6 @@
 //! Error reasons as values, and the messages that carry them.
 //!
-//! A node's failure has only a coarse code and a message, and released clients decide by the message whether to send a
+//! A node's failure has only a coarse code and a message, and clients decide by the message whether to send a
 //! transaction, change the tier or slow down. These messages are therefore part of the protocol, and must never be
 //! reworded. Each is a template here, which both the sender ([`fill`]) and the receiver ([`recognize`]) use.
 //!

@@ -199,7 +199,7 @@ fn available_writes_cannot_cut_off_a_consumer_group() {
         };
         let refusal = set_available().await.unwrap_err().cause().to_string();
         assert!(refusal.contains("the stream `av/jobs` has consumer groups"), "{refusal}");
-        // An older client, or one whose user may not read the keys, relies on the meta leader.
+        // A client whose user may not read the keys relies on the meta leader.
         let (class, options) = ("persistent".to_owned(), vec!["writes=available".to_owned()]);
         let unchecked = ClassChange { prefix: "av/".into(), class, options, ..Default::default() };
         let refusal = client.admin(Body::ClassChange(unchecked)).await.unwrap_err().cause().to_string();

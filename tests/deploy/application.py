@@ -15,7 +15,6 @@ from kube import HTTP_PORT, Release
 from namespaces import wait_until
 from programs import output
 
-# Release 0.4.0 needs a context.
 FOUNDER = "--context=/data/admin.toml"
 # The writes take turns among these prefixes.
 PREFIXES = [f"load/{number}/" for number in range(8)]

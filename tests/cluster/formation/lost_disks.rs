@@ -159,7 +159,7 @@ fn snapshots_of_all_volumes_stay_intact() {
             fleet.start(&[n]).await;
             fleet.wait_for_reason(&[n], "Outdated").await;
         }
-        // The manual of 0.4.0 advised deleting two files instead of `nomad recover snapshots`.
+        // On one node, the operator deletes two files instead of running `nomad recover snapshots`.
         fleet.stop(&FOUNDERS);
         for n in [A, C] {
             nodenomad_node::liveness::incarnation::accept_rollback(&*world.machine(n).disk(), 1).unwrap();

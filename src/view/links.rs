@@ -150,7 +150,14 @@ mod tests {
         };
         let first = status(1, [(2, 300), (3, 400_000)]);
         let second = status(2, [(1, 200), (3, 500)]);
-        let down = LinkEvidence { node: 3, is_down: true, for_ms: 2000, lost: 4, cause: "why".to_owned() };
+        let down = LinkEvidence {
+            node: 3,
+            is_down: true,
+            for_ms: 2000,
+            lost: 4,
+            cause: "why".to_owned(),
+            observed_ms: 0,
+        };
         let evidence = [
             NodeEvidence { node: 1, links: vec![down], ..NodeEvidence::default() },
             NodeEvidence { node: 3, ..NodeEvidence::default() },

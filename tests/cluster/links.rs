@@ -301,3 +301,59 @@ fn join_at_the_address_of_a_running_member_is_refused() {
         assert_eq!((reply.refused.as_str(), reply.node), ("", 4));
     });
 }
+
+/// Returns how long the meta leader says that `node` has been unreachable, in seconds.
+async fn unreachable_seconds(client: &Client, node: NodeId) -> Option<u64> {
+    let text = why::explain(client, Subject::Node(node.0)).await.unwrap().join("\n");
+    Some(text.split_once("It has been unreachable for ")?.1.split_once(' ')?.0.parse().unwrap())
+}
+
+#[test]
+fn changes_of_the_meta_leader_postpone_no_repair() {
+    for_seeds("changes_of_the_meta_leader_postpone_no_repair", [1], |world| async move {
+        let client = healthy_cluster(&world, 4).await;
+        world.configure(&client, "silent_after_ms", "35s").await;
+        world.configure(&client, "undo_window_ms", "0").await;
+        let voters = |shard| {
+            let cluster = world.machine(0).node().view.current();
+            let voters = cluster.map.shard(shard).unwrap().voters();
+            Vec::from_iter(voters.map(|voter| world.machine_index(voter.node)))
+        };
+        let lost = voters(ShardId(1)).into_iter().find(|n| *n != 0).unwrap();
+        let other = voters(ShardId::META).into_iter().find(|n| ![0, lost].contains(n)).unwrap();
+        let node = world.machine(lost).id();
+        world.machine(lost).lose();
+        let lost_at = Instant::now();
+        for leader in [other, 0].repeat(3) {
+            sleep(Duration::from_secs(7)).await;
+            world.transfer_leader(ShardId::META, leader).await;
+            sleep(Duration::from_secs(3)).await;
+            let (shown, actual) = (unreachable_seconds(&client, node).await, lost_at.elapsed().as_secs());
+            assert!(shown.is_some_and(|shown| shown.abs_diff(actual) <= 2), "{shown:?} after {actual} s");
+            assert!(actual >= 34 || voters(ShardId(1)).contains(&lost), "repaired after only {actual} s");
+        }
+        assert!(!voters(ShardId(1)).contains(&lost), "{}", world.describe());
+    });
+}
+
+#[test]
+fn an_outage_of_the_whole_network_is_not_silence() {
+    for_seeds("an_outage_of_the_whole_network_is_not_silence", [1], |world| async move {
+        let client = healthy_cluster(&world, 3).await;
+        let late = world.machine(2).id();
+        for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+            world.partition(one, other, true);
+        }
+        sleep(Duration::from_secs(40)).await;
+        world.partition(0, 1, false);
+        let healed_at = Instant::now();
+        sleep(Duration::from_secs(15)).await;
+        // Start a term in which the last node has not reported.
+        for leader in [1, 0] {
+            world.transfer_leader(ShardId::META, leader).await;
+        }
+        sleep(Duration::from_secs(3)).await;
+        let (shown, actual) = (unreachable_seconds(&client, late).await, healed_at.elapsed().as_secs());
+        assert!(shown.is_some_and(|shown| (8..=actual).contains(&shown)), "{shown:?} after {actual} s");
+    });
+}

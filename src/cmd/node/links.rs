@@ -113,8 +113,14 @@ mod tests {
         let links: Vec<Link> = (1..=count).map(|node| Link { node, round_trip_us: 100 * node }).collect();
         let status = |node| NodeStatus { node, links: links.clone(), ..NodeStatus::default() };
         let statuses: Vec<NodeStatus> = (1..count).map(status).collect();
-        let down =
-            |node| LinkEvidence { node, is_down: true, for_ms: 7000, lost: 14, cause: "why".to_owned() };
+        let down = |node| LinkEvidence {
+            node,
+            is_down: true,
+            for_ms: 7000,
+            lost: 14,
+            cause: "why".to_owned(),
+            observed_ms: 0,
+        };
         let evidence =
             [NodeEvidence { node: 1, links: (2..=count).map(down).collect(), ..NodeEvidence::default() }];
         let matrix = LinkMatrix::new((1..=count).collect(), &statuses.iter().collect::<Vec<_>>(), &evidence);

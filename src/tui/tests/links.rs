@@ -15,7 +15,14 @@ use nodenomad_client::StatusDetails;
 use nodenomad_net::wire::{LinkEvidence, MapReply, MonitorReply, NodeEvidence};
 
 fn down(node: u64) -> LinkEvidence {
-    LinkEvidence { node, is_down: true, for_ms: 7000, lost: 14, cause: "no\x1b route".to_owned() }
+    LinkEvidence {
+        node,
+        is_down: true,
+        for_ms: 7000,
+        lost: 14,
+        cause: "no\x1b route".to_owned(),
+        observed_ms: 0,
+    }
 }
 
 fn observed(node: u64, links: Vec<LinkEvidence>) -> NodeEvidence {

@@ -149,6 +149,7 @@ fn observations(down: &[(u64, u64)]) -> Vec<NodeEvidence> {
         for_ms: 60_000,
         lost: 100,
         cause: "why".to_owned(),
+        observed_ms: 60_000,
     };
     let of_node = |node: u64| NodeEvidence {
         node,

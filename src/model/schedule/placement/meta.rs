@@ -84,8 +84,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns true if the learner on `node` can become a voter. A new leader counts silence from its election, so it
-    /// waits for the node's report instead of returning the votes that [`Self::surviving_voters`] has taken.
+    /// Returns true if the learner on `node` can become a voter. A new leader does not know at once who is silent, so
+    /// it waits for the node's report instead of returning the votes that [`Self::surviving_voters`] has taken.
     fn can_promote(&self, shard: &Shard, node: NodeId) -> bool {
         let has_reported = self.liveness.hears.is_empty() || self.liveness.hears.contains_key(&node);
         let responds = has_reported && self.liveness.silent_ms(node) <= TARGET_SILENT_MAX_MS;

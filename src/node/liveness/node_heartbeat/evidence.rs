@@ -28,6 +28,11 @@ impl NodeHeartbeats {
         self.0.links.lock().down_for(node)
     }
 
+    /// The peers whose links are not down.
+    pub fn responsive_peers(&self) -> Vec<NodeId> {
+        self.0.links.lock().up()
+    }
+
     /// The links that `node` last reported as down. `None` if it has never responded.
     pub fn links_reported_by(&self, node: NodeId) -> Option<PeerLinks> {
         self.0.links.lock().reported_by(node)

@@ -73,6 +73,8 @@ struct Link {
     responded_at: Duration,
     /// Like `responded_at`, but late responses and restarts count too.
     contact_at: Duration,
+    /// When tracking began, or when this node last reached only a minority. An earlier silence may be its own fault.
+    observed_since: Duration,
     /// The decaying maximum of the response times of the peer's process.
     delay: Option<Duration>,
     packets: PacketLoss,
@@ -148,12 +150,22 @@ impl Links {
             let link = known.remove(&node).unwrap_or(Link {
                 responded_at,
                 contact_at: responded_at,
+                observed_since: responded_at,
                 ..Link::default()
             });
             self.links.insert(node, link);
         }
         let down = self.links.keys().filter(|node| self.down_for(**node).is_some());
-        self.down = down.take(DOWN_LINKS_MAX).map(|node| node.0).collect();
+        self.down = down.map(|node| node.0).collect();
+        if self.is_minority(self.down.len()) {
+            self.links.values_mut().for_each(|link| link.observed_since = self.counted);
+        }
+        self.down.truncate(DOWN_LINKS_MAX);
+    }
+
+    /// Whether this node and the peers that it reaches are fewer than the `unreached` ones.
+    fn is_minority(&self, unreached: usize) -> bool {
+        2 * unreached > self.links.len() + 1
     }
 
     pub fn record_response(&mut self, node: NodeId, mut reply: NodeHeartbeatReply) {
@@ -214,7 +226,7 @@ impl Links {
         let (own, others): (Vec<u32>, Vec<Option<u32>>) = losses.unzip();
         self.majority_loss = commit_progress::majority_loss(own);
         Verdict {
-            is_minority: 2 * unreachable.len() > self.links.len() + 1,
+            is_minority: self.is_minority(unreachable.len()),
             is_lossy: commit_progress::is_lossy(self.majority_loss, &others, was_lossy),
             unreachable,
             blocked: BTreeSet::new(),
@@ -225,6 +237,11 @@ impl Links {
     pub fn down_for(&self, node: NodeId) -> Option<Duration> {
         let silence = self.now().saturating_sub(self.links.get(&node)?.responded_at);
         (silence >= SILENT_AFTER).then_some(silence)
+    }
+
+    /// The peers whose links are not down.
+    pub fn up(&self) -> Vec<NodeId> {
+        self.links.keys().copied().filter(|node| self.down_for(*node).is_none()).collect()
     }
 
     pub fn down(&self) -> &[u64] {
@@ -266,6 +283,8 @@ impl Links {
 
     /// The links that are down or have lost heartbeats.
     pub fn evidence(&self) -> Vec<LinkEvidence> {
+        // Read before the durations of the links, so that a silence since the start never seems shorter than `observed_ms`.
+        let now = self.now();
         let of_link = |(node, link): (&NodeId, &Link)| {
             let loss = link.last_loss.as_ref().filter(|_| link.losses != 0)?;
             let down_for = self.down_for(*node);
@@ -276,6 +295,7 @@ impl Links {
                 for_ms: duration.as_millis() as u64,
                 lost: link.losses.count_ones(),
                 cause: loss.describe(),
+                observed_ms: now.saturating_sub(link.observed_since).as_millis() as u64,
             })
         };
         self.links.iter().filter_map(of_link).collect()
@@ -307,12 +327,21 @@ mod tests {
         round(&mut links, Some(Loss::CannotConnect("no route".to_owned()))).await;
         assert_eq!(links.down_for(PEER), None);
         round(&mut links, Some(Loss::Connecting)).await;
-        let down =
-            LinkEvidence { node: 2, is_down: true, for_ms: 1500, lost: 2, cause: "no route".to_owned() };
+        let down = LinkEvidence {
+            node: 2,
+            is_down: true,
+            for_ms: 1500,
+            lost: 2,
+            cause: "no route".to_owned(),
+            observed_ms: 1500,
+        };
         assert_eq!(links.evidence(), std::slice::from_ref(&down));
         round(&mut links, None).await;
         assert_eq!(links.down(), [2], "as of the start of the round");
-        assert_eq!(links.evidence(), [LinkEvidence { is_down: false, for_ms: 500, ..down }]);
+        assert_eq!(
+            links.evidence(),
+            [LinkEvidence { is_down: false, for_ms: 500, observed_ms: 2000, ..down }]
+        );
         for _ in 1..LOSS_WINDOW {
             round(&mut links, None).await;
         }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
-use nodenomad_net::wire::Link;
+use nodenomad_net::wire::{Link, LinkEvidence};
 
-use super::NodeReports;
+use super::{NodeReports, ReceivedReports, SILENT_AFTER};
 
 pub(super) fn to_wire(round_trips: Vec<(NodeId, Duration)>) -> Vec<Link> {
     let link =
@@ -17,7 +17,32 @@ pub(super) fn to_wire(round_trips: Vec<(NodeId, Duration)>) -> Vec<Link> {
     round_trips.into_iter().map(link).collect()
 }
 
+/// Combines the links of several members to one node. The latest contact counts. Members that have observed no contact,
+/// for example since their restart, give only a lower bound.
+fn combined_silence(links: &[&LinkEvidence]) -> Duration {
+    let since_contact =
+        links.iter().filter(|link| link.for_ms < link.observed_ms).map(|link| link.for_ms).min();
+    let longest_observed = links.iter().map(|link| link.observed_ms).max();
+    Duration::from_millis(since_contact.or(longest_observed).unwrap_or(0))
+}
+
 impl NodeReports {
+    /// How long no member has reached `node`. Returns `None` unless this node and all peers that respond to it report
+    /// their links to `node` as down.
+    pub(super) fn observed_silence(&self, received: &ReceivedReports, node: NodeId) -> Option<Duration> {
+        let heartbeats = &self.own.sources.heartbeats;
+        // Most nodes that have not reported yet are up, and need no list of links.
+        heartbeats.link_down_for(node)?;
+        let own = heartbeats.link_evidence();
+        let is_down = |link: &&LinkEvidence| link.node == node.0 && link.is_down;
+        let mut links = vec![own.iter().find(is_down)?];
+        for peer in heartbeats.responsive_peers() {
+            received.nodes.get(&peer).filter(|(at, _)| at.elapsed() <= SILENT_AFTER)?;
+            links.push(received.evidence.get(&peer)?.links.iter().find(is_down)?);
+        }
+        Some(combined_silence(&links))
+    }
+
     /// The round trips to all members.
     pub fn all_links(&self) -> Vec<Link> {
         to_wire(self.own.sources.heartbeats.all_round_trips())
@@ -46,5 +71,28 @@ impl NodeReports {
             }
         }
         liveness
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_counts_from_the_latest_observed_contact() {
+        let silence = |links: &[(u64, u64)]| {
+            let link = |&(for_ms, observed_ms): &(u64, u64)| LinkEvidence {
+                for_ms,
+                observed_ms,
+                ..LinkEvidence::default()
+            };
+            let links = Vec::from_iter(links.iter().map(link));
+            combined_silence(&Vec::from_iter(&links)).as_millis()
+        };
+        assert_eq!(silence(&[(900, 1000), (30, 1000)]), 30, "one link broke long before the node failed");
+        assert_eq!(silence(&[(5, 5), (30, 1000)]), 30, "one member has restarted");
+        assert_eq!(silence(&[(5, 5), (20, 20)]), 20, "all members have restarted");
+        assert_eq!(silence(&[(900, 2), (900, 1)]), 2, "the whole network was down");
+        assert_eq!(silence(&[(900, 0), (30, 1000)]), 30, "a member does not report how long it has observed");
     }
 }

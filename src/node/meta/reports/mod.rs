@@ -1,8 +1,9 @@
 //! Failure detection by status reports: every node sends its status to the leader of the meta shard once per
 //! second.
 //!
-//! Reports are not written to the Raft log. A new meta leader has no reports, and measures each node's
-//! silence from its own election.
+//! Reports are not written to the Raft log, so a new meta leader has none. For a node that stays silent, it takes the
+//! start of the silence from the heartbeats of the other members. A change of the leader therefore postpones no repair.
+//! An outage of the whole network does not count as silence.
 //!
 //! The leader derives three things from the reports: the leader of each shard ([`leaders`]), request rates
 //! and latencies ([`traffic`]), and recent activity ([`history`]).
@@ -127,7 +128,7 @@ struct ReceivedReports {
     /// The term of the meta shard in which these reports were received.
     term: u64,
     started_at: Option<Instant>,
-    /// For each node that has not reported yet, the time at which its silence was first queried.
+    /// For each node that has not reported yet, the earliest time since which it is known to be silent.
     first_missed_at: BTreeMap<NodeId, Instant>,
     nodes: BTreeMap<NodeId, (Instant, Arc<NodeStatus>)>,
     workers: BTreeMap<NodeId, Vec<WorkerStatus>>,
@@ -346,7 +347,7 @@ impl NodeReports {
     }
 
     /// Returns how long each of `nodes` has been silent in `term`: since its last report or, if it has not
-    /// reported, since its silence was first queried.
+    /// reported, since its last contact with any member. While that is unknown, the silence counts from its first query.
     pub fn silence(&self, term: u64, nodes: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, Duration> {
         let mut received = self.received_in(term);
         let received = &mut *received;
@@ -354,7 +355,14 @@ impl NodeReports {
             .map(|node| {
                 let last = match received.nodes.get(&node) {
                     Some((at, _)) => *at,
-                    None => *received.first_missed_at.entry(node).or_insert_with(Instant::now),
+                    None => {
+                        let now = Instant::now();
+                        let observed = self.observed_silence(received, node);
+                        let since = observed.and_then(|silence| now.checked_sub(silence)).unwrap_or(now);
+                        let earliest = received.first_missed_at.entry(node).or_insert(since);
+                        *earliest = since.min(*earliest);
+                        *earliest
+                    }
                 };
                 (node, last.elapsed())
             })

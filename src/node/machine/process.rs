@@ -3,6 +3,7 @@
 //! Values are read on demand and without waiting. Values that the system does not report are omitted. Several
 //! nodes in one process, as in tests, report the same values.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
@@ -16,6 +17,8 @@ use nodenomad_net::exec::Exec;
 
 /// The memory size assumed on systems that do not report it (all except Linux).
 const FALLBACK_MEMORY_BYTES: u64 = 4 << 30;
+/// The number of nested cgroups whose CPU quotas are considered.
+const QUOTAS_MAX: usize = 4;
 
 /// The resource usage of the process.
 #[derive(Clone, Copy, Debug)]
@@ -100,17 +103,22 @@ fn cgroup_memory_limit(root: &Path, groups: &str) -> Option<u64> {
     files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min() // `max` means no limit
 }
 
-/// Returns the lowest CPU quota of these cgroups and their ancestors, in processors.
-fn cgroup_cpu_limit(root: &Path, groups: &str) -> Option<f64> {
-    let limits = cgroup_folders(root, groups, "cpu").into_iter().filter_map(|folder| {
+/// Returns the CPU quotas of these cgroups and their ancestors, the lowest first.
+fn cgroup_cpu_quotas(root: &Path, groups: &str) -> Vec<CpuQuota> {
+    let quotas = cgroup_folders(root, groups, "cpu").into_iter().filter_map(|folder| {
         let read = |file: &str| fs::read_to_string(folder.join(file)).ok();
         let text =
             read("cpu.max").or_else(|| Some(read("cpu.cfs_quota_us")? + &read("cpu.cfs_period_us")?))?;
         // `max` and -1 mean no limit.
         let mut numbers = text.split_whitespace().map(|number| number.parse::<u32>().ok().map(f64::from));
-        Some(numbers.next()?? / numbers.next()??)
+        let processors = numbers.next()?? / numbers.next()??;
+        let v2_ms = || Some(field(&read("cpu.stat")?, "usage_usec")?.parse::<u64>().ok()? / 1_000);
+        let v1_ms = || Some(read("cpuacct.usage")?.trim().parse::<u64>().ok()? / 1_000_000);
+        Some(CpuQuota { processors, used_ms: v2_ms().or_else(v1_ms) })
     });
-    limits.min_by(f64::total_cmp)
+    let mut quotas: Vec<CpuQuota> = quotas.collect();
+    quotas.sort_by(|a, b| a.processors.total_cmp(&b.processors));
+    quotas
 }
 
 /// Returns the folders of this process's cgroups for one controller, and those of their ancestors. `groups` is the
@@ -130,29 +138,83 @@ fn cgroup_folders(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
     folders.flatten().collect()
 }
 
+/// The CPU quota of a cgroup, which all processes in that group share.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct CpuQuota {
+    pub processors: f64,
+    /// The CPU time of all those processes since the group was created.
+    pub used_ms: Option<u64>,
+}
+
 /// The processor time that this process can get.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProcessorSupply {
-    /// The cgroup's quota, or else the number of processors.
+    /// The lowest quota, or the number of processors on which the process may run if that is less.
     pub capacity: f64,
     /// The capacity is a quota, which threads use up whatever their priority.
     pub is_quota: bool,
-    /// The time for which the machine's processors have been idle since it started.
+    /// The time for which those processors have been idle since the machine started.
     pub idle_ms: Option<u64>,
+    /// The lowest quotas that apply to the process, in ascending order.
+    pub quotas: [Option<CpuQuota>; QUOTAS_MAX],
+}
+
+impl ProcessorSupply {
+    /// How many more processors this process could have used in the `seconds` since `start`: the idle ones, as far as
+    /// the other processes in its cgroups have left room in the quotas.
+    pub fn unused_since(&self, start: &ProcessorSupply, seconds: f64) -> f64 {
+        let rate = |start_ms: Option<u64>, now_ms: Option<u64>| {
+            Some(now_ms?.saturating_sub(start_ms?) as f64 / 1e3 / seconds)
+        };
+        let quotas = start.quotas.iter().flatten().zip(self.quotas.iter().flatten());
+        // After a change of a quota, the two readings can belong to different groups.
+        let unchanged = quotas.filter(|(start, now)| start.processors == now.processors);
+        let left =
+            unchanged.filter_map(|(start, now)| Some(now.processors - rate(start.used_ms, now.used_ms)?));
+        left.fold(rate(start.idle_ms, self.idle_ms).unwrap_or(self.capacity), f64::min).max(0.0)
+    }
 }
 
 /// Returns the processor time that this process can get. A quota can change while the process runs.
 pub fn processor_supply() -> ProcessorSupply {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    // This number is the quota rounded down, unless there are fewer processors.
-    let whole = Exec::Threads.processors() as f64;
-    let quota = cgroup_cpu_limit(Path::new("/sys/fs/cgroup"), &groups).filter(|quota| *quota < whole + 1.0);
-    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-    // The first line is `cpu USER NICE SYSTEM IDLE IOWAIT ...`. Some sandboxes report only zeros.
-    let ticks: u64 =
-        stat.split_whitespace().skip(4).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
-    let idle_ms = (ticks > 0).then(|| ticks * 1000 / clock_ticks_per_second());
-    ProcessorSupply { capacity: quota.unwrap_or(whole), is_quota: quota.is_some(), idle_ms }
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let quotas = cgroup_cpu_quotas(Path::new("/sys/fs/cgroup"), &read("/proc/self/cgroup"));
+    let idle_ticks = idle_ticks(&read("/proc/stat"), &read("/proc/self/status"));
+    supply_of(Exec::Threads.processors(), &idle_ticks, &quotas)
+}
+
+/// `parallelism` is the lowest quota rounded down, unless there are fewer processors.
+fn supply_of(parallelism: usize, idle_ticks: &[u64], quotas: &[CpuQuota]) -> ProcessorSupply {
+    let processors = idle_ticks.len().max(parallelism);
+    let quota = quotas.first().map(|lowest| lowest.processors).filter(|quota| *quota <= processors as f64);
+    let ticks: u64 = idle_ticks.iter().sum();
+    ProcessorSupply {
+        capacity: quota.unwrap_or(parallelism as f64),
+        is_quota: quota.is_some(),
+        // Some sandboxes report only zeros.
+        idle_ms: (ticks > 0).then(|| ticks * 1000 / clock_ticks_per_second()),
+        quotas: std::array::from_fn(|index| quotas.get(index).copied()),
+    }
+}
+
+/// Returns the idle time of each processor on which this process may run, from `/proc/stat` and `/proc/self/status`.
+fn idle_ticks(stat: &str, status: &str) -> Vec<u64> {
+    // A line is `cpuN USER NICE SYSTEM IDLE IOWAIT ...`.
+    let of_line = |line: &str| {
+        let mut numbers = line.strip_prefix("cpu")?.split(' ').map(|number| number.parse::<u64>().ok());
+        Some((numbers.next()??, numbers.nth(3)?? + numbers.next()??))
+    };
+    let all: Vec<(u64, u64)> = stat.lines().filter_map(of_line).collect();
+    let of_range = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        Some(first.parse::<u64>().ok()?..=last.parse().ok()?)
+    };
+    let list = field(status, "Cpus_allowed_list:").unwrap_or_default();
+    let allowed: BTreeSet<u64> = list.split(',').filter_map(of_range).flatten().collect();
+    // LXCFS lists only the container's processors, and numbers them from 0.
+    let is_restricted = (1..all.len()).contains(&allowed.len());
+    let own = all.into_iter().filter(|(number, _)| !is_restricted || allowed.contains(number));
+    own.map(|(_, ticks)| ticks).collect()
 }
 
 /// Opens the file that this process runs, even if an upgrade has since replaced it. Works only on Linux.
@@ -188,10 +250,14 @@ fn resident_bytes(status: &str) -> Option<u64> {
     parse_kib_field(status, "VmRSS:")
 }
 
+/// Returns the rest of the line that starts with `name`.
+fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
+}
+
 /// Parses a line such as `VmRSS: 2048 kB` from a `/proc` file and returns the value in bytes.
 fn parse_kib_field(text: &str, name: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    let kib: u64 = line.trim().strip_suffix(" kB")?.trim_end().parse().ok()?;
+    let kib: u64 = field(text, name)?.strip_suffix(" kB")?.trim_end().parse().ok()?;
     Some(kib << 10)
 }
 
@@ -247,13 +313,56 @@ mod tests {
 
         write("a/cpu.max", "150000 100000\n");
         write("a/b/cpu.max", "max 100000\n");
-        for (group, quota) in [("cpu", "-1\n"), ("cpu/c", "4000\n")] {
-            write(&format!("{group}/cpu.cfs_quota_us"), quota);
+        for (group, text) in [("cpu", "-1\n"), ("cpu/c", "4000\n")] {
+            write(&format!("{group}/cpu.cfs_quota_us"), text);
             write(&format!("{group}/cpu.cfs_period_us"), "20000\n");
         }
-        let quotas =
-            ["0::/a/b\n", "5:cpu,cpuacct:/c\n", "5:cpu:/\n"].map(|it| cgroup_cpu_limit(root.path(), it));
-        assert_eq!(quotas, [Some(1.5), Some(0.2), None]);
+        write("a/cpu.stat", "usage_usec 7000\nuser_usec 5000\n");
+        write("cpu/c/cpu.stat", "nr_periods 1\n");
+        write("cpu/c/cpuacct.usage", "9000000\n");
+        let quotas = |groups| cgroup_cpu_quotas(root.path(), groups);
+        assert_eq!(quotas("0::/a/b\n"), [quota(1.5, 7)]);
+        assert_eq!(quotas("5:cpu,cpuacct:/c\n"), [quota(0.2, 9)]);
+        assert_eq!(quotas("5:cpu:/\n"), []);
+        write("a/b/cpu.max", "200000 100000\n");
+        assert_eq!(quotas("0::/a/b\n"), [quota(1.5, 7), CpuQuota { processors: 2.0, used_ms: None }]);
+    }
+
+    fn quota(processors: f64, used_ms: u64) -> CpuQuota {
+        CpuQuota { processors, used_ms: Some(used_ms) }
+    }
+
+    #[test]
+    fn only_the_allowed_processors_count() {
+        let stat = "cpu  4 0 4 100 10 0\ncpu0 1 0 1 10 1 0\ncpu1 1 0 1 20 2 0\ncpu2 1 0 1 30 3 0\ncpu3 1 0 1 40 4 0\nintr 5\n";
+        let idle = |list: &str| idle_ticks(stat, &format!("Cpus_allowed:\tf\nCpus_allowed_list:\t{list}\n"));
+        assert_eq!(idle("0"), [11]);
+        assert_eq!(idle("0,2-3"), [11, 33, 44]);
+        for list in ["0-127", "8-11", ""] {
+            assert_eq!(idle(list), [11, 22, 33, 44], "{list}");
+        }
+
+        let capacity = |idle_ticks: &[u64]| {
+            let supply = supply_of(1, idle_ticks, &[quota(1.9, 0)]);
+            (supply.capacity, supply.is_quota)
+        };
+        assert_eq!(capacity(&idle("0")), (1.0, false));
+        assert_eq!(capacity(&idle("0-1")), (1.9, true));
+    }
+
+    #[test]
+    fn idle_processors_are_of_no_use_once_a_shared_quota_is_used_up() {
+        // In each case, three processors are idle for one second.
+        let unused = |before: &[CpuQuota], after: &[CpuQuota]| {
+            let now = supply_of(1, &[1 + clock_ticks_per_second(); 3], after);
+            now.unused_since(&supply_of(1, &[1; 3], before), 1.0)
+        };
+        assert_eq!(unused(&[], &[]), 3.0);
+        assert_eq!(unused(&[quota(0.75, 0)], &[quota(0.75, 500)]), 0.25);
+        assert_eq!(unused(&[quota(0.75, 0)], &[quota(0.75, 760)]), 0.0);
+        let (before, after) = ([quota(1.0, 0), quota(2.0, 0)], [quota(1.0, 250), quota(2.0, 1875)]);
+        assert_eq!(unused(&before, &after), 0.125, "an ancestor with a higher quota can be the limit");
+        assert_eq!(unused(&[quota(0.5, 0)], &[quota(0.75, 9000)]), 3.0, "the quota has changed");
     }
 
     #[cfg(target_os = "linux")]

@@ -356,9 +356,14 @@ impl ClusterFacts<'_> {
         let leads = self.leaders.values().filter(|leader| **leader == id).count();
         sentences.push(format!("It leads {}.", counted(leads, "shard", "shards")));
         sentences.extend(load.nodes.get(&id).map(|node| {
-            let balance::work::Processors { used, capacity, .. } = node.processors;
+            let balance::work::Processors { used, capacity, idle } = node.processors;
             let percent = used / capacity * 100.0;
-            format!("It uses {percent:.0}% of its CPU capacity: {used:.2} of {capacity:.2} processors.")
+            let own =
+                format!("It uses {percent:.0}% of its CPU capacity: {used:.2} of {capacity:.2} processors.");
+            match node.processors.can_take_work() {
+                true => own,
+                false => format!("{own} Other processes leave only {idle:.2} unused."),
+            }
         }));
         sentences.extend(describe_notes(notes, |note| note.node == id));
         sentences.extend(self.describe_migrations(id));

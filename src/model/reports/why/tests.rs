@@ -239,6 +239,10 @@ fn node_reports_its_load_and_no_share_by_count_once_shards_are_weighed() {
     });
     assert!(busy.ends_with("95% of its CPU capacity: 0.19 of 0.20 processors.\nn1 is busy."), "{busy}");
     assert!(new.contains("by size and load") && !new.contains("balanced") && !new.contains("n1"), "{new}");
+    let processors = balance::work::Processors { capacity: 0.2, used: 0.08, idle: 0.01 };
+    load.nodes.insert(NodeId(1), balance::NodeFacts { processors, ..Default::default() });
+    let shared = explain(&cluster, &cluster.map(), &[], |it| it.node_with_load(NodeId(1), &load, &[]));
+    assert!(shared.ends_with("0.08 of 0.20 processors. Other processes leave only 0.01 unused."), "{shared}");
     cluster.liveness.stored_bytes.insert(ShardId(1), 1 << 30);
     let large = explain(&cluster, &cluster.map(), &[], |it| it.node(NodeId(1)));
     assert!(large.contains("by size and load"), "{large}");

@@ -48,11 +48,11 @@ pub struct Work {
 /// A node's processor time during the last seconds, in processors.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Processors {
-    /// The node's quota, or else the processors of its machine.
+    /// The node's quota, or the number of its processors if that is less.
     pub capacity: f64,
     /// What the node has used.
     pub used: f64,
-    /// What no process on the machine has used.
+    /// What no process has used of those processors, as far as every quota of the node has had room for it.
     pub idle: f64,
 }
 

@@ -52,7 +52,8 @@ impl LoadMeter {
     pub fn measure(&mut self, now: Reading, replicas: &[Arc<Replica>]) -> LoadReport {
         self.end_interval(now, replicas);
         let start = self.intervals[0].start;
-        let per_s = 1.0 / (now.at - start.at).as_secs_f64().max(1.0);
+        let seconds = (now.at - start.at).as_secs_f64().max(1.0);
+        let per_s = 1.0 / seconds;
         let mut led: BTreeMap<ShardId, Work> = BTreeMap::new();
         for (shard, work) in self.intervals.iter().flat_map(|interval| &interval.led) {
             *led.entry(*shard).or_default() += work.scaled(per_s);
@@ -63,8 +64,7 @@ impl LoadMeter {
         let rate = |start_ms: u64, now_ms: u64| now_ms.saturating_sub(start_ms) as f64 / 1e3 * per_s;
         let capacity = now.supply.capacity;
         let used = if now.cpu_ms == 0 { led_work + fixed_work } else { rate(start.cpu_ms, now.cpu_ms) };
-        let idle =
-            start.supply.idle_ms.zip(now.supply.idle_ms).map_or(capacity, |(start, now)| rate(start, now));
+        let idle = now.supply.unused_since(&start.supply, seconds);
         let split_from = (led_work * SPLIT_MIN_SHARE).max(capacity.min(1.0) * SPLIT_MIN_LOAD);
         let of_shard = |(shard, work): (ShardId, Work)| {
             let hot =

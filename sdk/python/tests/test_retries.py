@@ -146,8 +146,21 @@ def test_a_slow_write_makes_later_writes_use_a_new_identity() -> None:
     assert ids.allocate().lowest_awaited == fresh.sequence == 1
 
 
-def test_a_client_is_unusable_after_a_fork(client: nn.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr("os.getpid", lambda: -1)
-        with pytest.raises(nn.ClosedError, match="fork"):
+def test_a_forked_child_has_its_own_identity(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.will(kv_pb2.IncrResponse(value=1))
+    with nn.Client(nn.Context([node.address]), timeout=30) as client:
+        client.incr("k")
+        batch = client.batch()
+        batch.put("k", "v")
+        with monkeypatch.context() as patch:
+            patch.setattr("os.getpid", lambda: -1)
             client.incr("k")
+            with pytest.raises(nn.ClosedError, match="fork"):
+                batch.flush()
+            client.close()
+        client.incr("k")
+    before, child, after = (request.id.client for request in node.requests)
+    assert before == after != child
+    monkeypatch.setattr("os.getpid", lambda: -2)
+    with pytest.raises(nn.ClosedError, match="is closed"):
+        client.incr("k")

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class Client(Session[ThreadRuntime]):
-    """A connection to a cluster. Share one client among all threads, and create a new one after a fork.
+    """A connection to a cluster. Share one client among all threads. A forked child gets its own connections.
 
     Keys and values are bytes, or text that is encoded as UTF-8. Durations are in seconds. The client connects at its
     first call. Each method's `timeout` overrides the client's.
@@ -227,7 +227,7 @@ class Client(Session[ThreadRuntime]):
 
     def graph(self, prefix: str) -> Graph:
         """Returns the graph that `nomad graph create` has created under a key prefix. This sends no request."""
-        return Graph(GraphCalls(self._retrier, prefix))
+        return Graph(GraphCalls(lambda: self._retrier, prefix))
 
     def watch(
         self,
@@ -269,15 +269,15 @@ class Client(Session[ThreadRuntime]):
 
     def set(self, key: Data) -> Set:
         """Returns the set at a key. This sends no request."""
-        return Set(CollectionCalls(self._retrier, key, "set"))
+        return Set(CollectionCalls(lambda: self._retrier, key, "set"))
 
     def map(self, key: Data) -> Map:
         """Returns the map at a key. This sends no request."""
-        return Map(CollectionCalls(self._retrier, key, "map"))
+        return Map(CollectionCalls(lambda: self._retrier, key, "map"))
 
     def list(self, key: Data) -> List:
         """Returns the list at a key. This sends no request."""
-        return List(CollectionCalls(self._retrier, key, "list"))
+        return List(CollectionCalls(lambda: self._retrier, key, "list"))
 
     def publish(self, channel: Data, message: Data, *, timeout: float | None = None) -> int:
         """Sends a message to the channel's current subscribers, at most once, and returns their number."""

@@ -86,8 +86,9 @@ class CollectionCursor(Generic[T]):
 class CollectionCalls:
     """The calls on one collection. `Set`, `Map` and `List` document them."""
 
-    def __init__(self, retrier: Retrier, key: Data, kind: Literal["set", "map", "list"]) -> None:
-        self._retrier = retrier
+    def __init__(self, retrier: Callable[[], Retrier], key: Data, kind: Literal["set", "map", "list"]) -> None:
+        # A fork replaces the retrier.
+        self.retrier = retrier
         self._key = to_bytes(key)
         self._type = _TYPES[kind]
 
@@ -105,19 +106,19 @@ class CollectionCalls:
         request = pb.CollectionUpdateRequest(
             key=self._key, operation=operation, elements=elements, by=by, ttl_ms=ttl_ms(ttl), seen=seen or 0
         )
-        response = await self._retrier.write(UPDATE, request, self._retrier.deadline(timeout))
+        response = await self.retrier().write(UPDATE, request, self.retrier().deadline(timeout))
         copies = response.accepted_copies
         return UpdateResult(None if copies else response.result, response.ts, copies)
 
     async def size(self, *, at: int | None = None, local: bool = False, timeout: float | None = None) -> int:
         request = pb.CollectionReadRequest(key=self._key, type=self._type, limit=1, at=at or 0, local=local)
-        return (await self._retrier.read(READ, request, self._retrier.deadline(timeout))).length
+        return (await self.retrier().read(READ, request, self.retrier().deadline(timeout))).length
 
     async def get(
         self, name: Data, *, at: int | None = None, local: bool = False, timeout: float | None = None
     ) -> bytes | None:
         request = pb.CollectionReadRequest(key=self._key, type=self._type, name=to_bytes(name), at=at or 0, local=local)
-        elements = (await self._retrier.read(READ, request, self._retrier.deadline(timeout))).elements
+        elements = (await self.retrier().read(READ, request, self.retrier().deadline(timeout))).elements
         return elements[0].value if elements else None
 
     def scan(
@@ -129,7 +130,7 @@ class CollectionCalls:
         timeout: float | None = None,
     ) -> CollectionCursor[T]:
         request = pb.CollectionReadRequest(key=self._key, type=self._type, at=at or 0, local=local)
-        return CollectionCursor(self._retrier, request, decode, timeout)
+        return CollectionCursor(self.retrier(), request, decode, timeout)
 
 
 class _Collection:

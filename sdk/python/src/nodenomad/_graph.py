@@ -1,7 +1,7 @@
 """Property graphs: Cypher queries, and writes of single vertices and edges."""
 
 import json
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,10 +26,11 @@ class VertexDeletion:
 class GraphCalls:
     """The calls on one graph. `Graph` documents them."""
 
-    def __init__(self, retrier: Retrier, prefix: str) -> None:
+    def __init__(self, retrier: Callable[[], Retrier], prefix: str) -> None:
         if not prefix:
             raise ValueError("the prefix of a graph cannot be empty")
-        self._retrier = retrier
+        # A fork replaces the retrier.
+        self.retrier = retrier
         self._prefix = prefix
 
     def query(
@@ -43,7 +44,7 @@ class GraphCalls:
         timeout: float | None,
     ) -> QueryCursor:
         return QueryCursor(
-            self._retrier,
+            self.retrier(),
             cypher,
             parameters,
             graph=self._prefix,
@@ -82,7 +83,7 @@ class GraphCalls:
 
     async def _write(self, request: kv_pb2.GraphWriteRequest, timeout: float | None) -> kv_pb2.GraphWriteResponse:
         request.graph = self._prefix
-        return await self._retrier.write_without_id(GRAPH_WRITE, request, self._retrier.deadline(timeout))
+        return await self.retrier().write_without_id(GRAPH_WRITE, request, self.retrier().deadline(timeout))
 
 
 class Graph:

@@ -82,7 +82,7 @@ class Pool:
         """Waits for a ready gateway. `avoid` is the last choice."""
         if os.getpid() != self._process:
             # Both processes would allocate the same write IDs, and the cluster would drop writes as duplicates.
-            raise ClosedError("the client was created before a fork", hint="create a client in each process")
+            raise ClosedError("the operation began before a fork", hint="begin it again in this process")
         self._runtime.check_caller()
         began = now = time.monotonic()
         while True:

@@ -1,6 +1,8 @@
 """The runtime of the synchronous client. Its coroutines block the calling thread, and never suspend."""
 
+import importlib
 import queue
+import sys
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
@@ -107,6 +109,13 @@ class _Reader(Generic[T]):
         self._demand.put(False)
 
 
+def _cooperate_with_gevent() -> None:
+    """Under gevent, threads are greenlets, so a wait inside gRPC would block the whole process."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey and monkey.is_module_patched("threading"):
+        importlib.import_module("grpc.experimental.gevent").init_gevent()
+
+
 class _Channel:
     def __init__(self, address: str, channel: grpc.Channel) -> None:
         self._address = address
@@ -192,6 +201,10 @@ class _Shield(Generic[T]):
 
 
 class ThreadRuntime(Runtime):
+    def __init__(self) -> None:
+        super().__init__()
+        _cooperate_with_gevent()
+
     def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> _Channel:
         if credentials is None:
             return _Channel(address, grpc.insecure_channel(target(address), options))

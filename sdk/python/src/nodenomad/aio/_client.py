@@ -196,7 +196,7 @@ class Client(Session[AsyncioRuntime]):
 
     def graph(self, prefix: str) -> Graph:
         """Returns the graph that `nomad graph create` has created under a key prefix. This sends no request."""
-        return Graph(self._runtime, GraphCalls(self._retrier, prefix))
+        return Graph(GraphCalls(lambda: self._retrier, prefix))
 
     def watch(
         self,
@@ -234,15 +234,15 @@ class Client(Session[AsyncioRuntime]):
 
     def set(self, key: Data) -> Set:
         """Returns the set at a key. This sends no request."""
-        return Set(self._runtime, CollectionCalls(self._retrier, key, "set"))
+        return Set(CollectionCalls(lambda: self._retrier, key, "set"))
 
     def map(self, key: Data) -> Map:
         """Returns the map at a key. This sends no request."""
-        return Map(self._runtime, CollectionCalls(self._retrier, key, "map"))
+        return Map(CollectionCalls(lambda: self._retrier, key, "map"))
 
     def list(self, key: Data) -> List:
         """Returns the list at a key. This sends no request."""
-        return List(self._runtime, CollectionCalls(self._retrier, key, "list"))
+        return List(CollectionCalls(lambda: self._retrier, key, "list"))
 
     async def publish(self, channel: Data, message: Data, *, timeout: float | None = None) -> int:
         """Sends a message to the channel's current subscribers, at most once, and returns their number."""

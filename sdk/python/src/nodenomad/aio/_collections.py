@@ -6,13 +6,11 @@ from .._collections import CollectionCalls, Entries, ReadOptions, UpdateOptions,
 from .._operations import Data
 from .._proto import collections_pb2 as pb
 from .._results import UpdateResult
-from .._runtime import Runtime
 from ._stream import Stream
 
 
 class _Collection:
-    def __init__(self, runtime: Runtime, calls: CollectionCalls) -> None:
-        self._runtime = runtime
+    def __init__(self, calls: CollectionCalls) -> None:
         self._calls = calls
 
     async def size(self, **options: Unpack[ReadOptions]) -> int:
@@ -37,7 +35,7 @@ class Set(_Collection):
 
     def members(self, **options: Unpack[ReadOptions]) -> Stream[bytes]:
         """Iterates over the members, at one snapshot."""
-        return Stream(self._runtime, self._calls.scan(lambda element: element.name, **options))
+        return Stream(self._calls.retrier().runtime, self._calls.scan(lambda element: element.name, **options))
 
 
 class Map(_Collection):
@@ -69,7 +67,9 @@ class Map(_Collection):
 
     def items(self, **options: Unpack[ReadOptions]) -> Stream[tuple[bytes, bytes]]:
         """Iterates over the fields and their values, at one snapshot."""
-        return Stream(self._runtime, self._calls.scan(lambda element: (element.name, element.value), **options))
+        return Stream(
+            self._calls.retrier().runtime, self._calls.scan(lambda element: (element.name, element.value), **options)
+        )
 
 
 class List(_Collection):
@@ -85,4 +85,4 @@ class List(_Collection):
 
     def items(self, **options: Unpack[ReadOptions]) -> Stream[bytes]:
         """Iterates over the items, at one snapshot."""
-        return Stream(self._runtime, self._calls.scan(lambda element: element.value, **options))
+        return Stream(self._calls.retrier().runtime, self._calls.scan(lambda element: element.value, **options))

@@ -5,15 +5,13 @@ from typing import Any
 from .._graph import GraphCalls, Properties, VertexDeletion
 from .._operations import Ttl
 from .._query import OnWarning
-from .._runtime import Runtime
 from ._stream import Stream
 
 
 class Graph:
     """Like `nodenomad.Graph`."""
 
-    def __init__(self, runtime: Runtime, calls: GraphCalls) -> None:
-        self._runtime = runtime
+    def __init__(self, calls: GraphCalls) -> None:
         self._calls = calls
 
     def query(
@@ -29,7 +27,7 @@ class Graph:
     ) -> Stream[dict[str, Any]]:
         """Like `Client.query`, for the Cypher subset. `max_rows_read` limits the edges read."""
         cursor = self._calls.query(cypher, parameters, at, max_rows_read, on_warning, strict, timeout)
-        return Stream(self._runtime, cursor)
+        return Stream(self._calls.retrier().runtime, cursor)
 
     async def put_vertex(
         self, vertex: str, properties: Properties | None = None, *, label: str = "", timeout: float | None = None

@@ -3,6 +3,7 @@
 
     cargo build --release --package nodenomad
     benches/scale.py out --nomad OLD --nomad target/release/nomad --layout auto hand separate
+    benches/scale.py growth --nomad OLD --nomad target/release/nomad --rounds 3
 
 benches/README.md describes the method. The nodes run under TMPDIR, which must be on a real disk. Needs Linux and
 permission to create control groups. With version 2, the script must be alone in its group, so start it with
@@ -14,13 +15,12 @@ import argparse
 import contextlib
 import functools
 import itertools
-import math
 import signal
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -30,13 +30,16 @@ from launcher import ClusterError, wait_until
 from local_cluster import Cluster
 from scale_clients import ClientProcess, finish
 from scale_large import PARTS, large_data
-from scale_testbed import Keys, Testbed, configure, node_mib, user_shards, voters
+from scale_rates import THREAD_CLASSES, Interval, between, lost_work, lowest_rate, mean_rate, needed_bytes, seconds_to_reach
+from scale_testbed import NEW_NODES, OLD_NODES, Keys, Testbed, configure, node_mib, user_shards, voters
 from scale_valkey import valkey
 from storage import KEY_BYTES, Figures, Run, compare
 
 # The host's speed can halve within ten seconds, and a paused client must not time out.
 TURN_SECONDS = 0.5
 FIXED_LAYOUTS = ["hand", "triples", "leaders"]
+DIP_SECONDS = 20
+SENT_BYTES = 'nodenomad_snapshot_bytes_total{direction="sent"}'
 
 
 def replica_nodes(layout: str, number: int, nodes: int) -> list[int]:
@@ -71,19 +74,20 @@ def start_by_hand(bed: Testbed, nodes: int, shards: int = 0, layout: str = "hand
     return cluster
 
 
-def seconds_to_reach(bed: Testbed, rate: float, since: float) -> float:
-    """The time until the end of the first of two consecutive intervals of the timeline with at least `rate`."""
-    pairs = itertools.pairwise(window for window in bed.windows if window.end - window.seconds >= since)
-    return next((first.end - since for first, second in pairs if min(first.rate, second.rate) >= rate), math.inf)
-
-
-def grow_under_load(bed: Testbed) -> Cluster:
+def saturate(bed: Testbed) -> Cluster:
+    """Starts three nodes, fills them, and runs the full load for `--before` seconds."""
     cluster = bed.start_cluster()
     bed.fill(cluster, bed.keys)
-    clients = bed.start_load(cluster)
-    commands = bed.commands([cluster], bed.keys)
-    before = bed.record("ops/s before the growth", bed.measure(bed.options.before).rate)
+    bed.start_load(cluster)
+    bed.record("ops/s before the growth", bed.measure(bed.options.before).rate)
     bed.record("shards before the growth", len(user_shards(cluster)))
+    return cluster
+
+
+def grow_under_load(bed: Testbed, cluster: Cluster) -> float:
+    """Adds the nodes to a saturated cluster, and runs the main phase. Returns the time of its start."""
+    clients = [client for client in bed.clients if client.report is None]
+    commands = bed.commands([cluster], bed.keys)
     started = time.monotonic()
     bed.grow(cluster, bed.options.nodes)
     bed.record("seconds of joining", time.monotonic() - started)
@@ -93,10 +97,51 @@ def grow_under_load(bed: Testbed) -> Cluster:
             finish([client])
             bed.start_clients([new])
     after = bed.record("ops/s", bed.measure(max(bed.options.window, started + bed.options.seconds - time.monotonic())).rate)
-    bed.record("gain", after / before)
-    bed.record("seconds to 0.9 of the final rate", seconds_to_reach(bed, 0.9 * after, started))
+    bed.record("gain", after / bed.figures["ops/s before the growth"])
+    bed.record("seconds to 0.9 of the final rate", seconds_to_reach(bed.rates(started), 0.9 * after))
     bed.record("shards", len(user_shards(cluster)))
-    return cluster
+    return started
+
+
+def run_control(bed: Testbed) -> list[Interval]:
+    """Returns the rates of three nodes that nobody joins, at the age at which other clusters grow."""
+    saturate(bed)
+    started = time.monotonic()
+    bed.wait(bed.options.seconds)
+    bed.wait_for_timeline()
+    return bed.rates(started, bed.options.seconds)
+
+
+def growth(bed: Testbed, control: list[Interval]) -> None:
+    """Adds nodes to three saturated nodes with much data, and compares them with three nodes of the same age."""
+    seconds = bed.options.seconds
+    cluster = saturate(bed)
+    stored = cluster.metric("nodenomad_run_file_bytes")
+    compacted = cluster.metric("nodenomad_compaction_written_bytes_total")
+    bed.record("compacted / stored bytes before the growth", compacted / (stored or 1))
+    sent = cluster.metric(SENT_BYTES)
+    started = grow_under_load(bed, cluster)
+    bed.wait_for_timeline()
+
+    rates = bed.rates(started, seconds)
+    usual = bed.record("ops/s of the control", mean_rate(control))
+    bed.record(f"lowest {DIP_SECONDS} s / control", lowest_rate(rates, DIP_SECONDS) / usual)
+    bed.record(f"lowest {DIP_SECONDS} s of the control / control", lowest_rate(control, DIP_SECONDS) / usual)
+    bed.record("seconds of lost work", lost_work(rates, usual))
+    bed.record("seconds of lost work of the control", lost_work(control, usual))
+    bed.record("seconds to 1.5 times the control", seconds_to_reach(rates, 1.5 * usual))
+    final, of_control = (mean_rate(between(course, seconds - bed.options.window, seconds)) for course in [rates, control])
+    bed.record("final rate / final rate of the control", final / of_control)
+
+    copied = cluster.metric(SENT_BYTES) - sent
+    bed.record("MiB copied", copied / MIB)
+    layout = [(shard["bytes"] or 0, sum(node > 3 for node in voters(shard))) for shard in user_shards(cluster)]
+    if needed := needed_bytes(stored / 3, layout):
+        bed.record("bytes copied / needed", copied / needed)
+
+    windows = [window for window in bed.windows if started <= window.end - window.seconds / 2 < started + seconds]
+    for (group, nodes), name in itertools.product([("old", OLD_NODES), ("new", NEW_NODES)], THREAD_CLASSES):
+        bed.record(f"CPU seconds of the {group} nodes, {name}", sum(window.cpu_seconds(name, nodes) for window in windows))
 
 
 def alternate(bed: Testbed, cluster: Cluster, control: Cluster) -> tuple[float, float]:
@@ -128,7 +173,8 @@ def scale_out(bed: Testbed) -> None:
     if layout == "auto":
         # The control starts first, because the grown cluster would change its layout if it waited without load.
         control = start_by_hand(bed, nodes, layout=bed.options.control) if bed.options.control else None
-        cluster = grow_under_load(bed)
+        cluster = saturate(bed)
+        grow_under_load(bed, cluster)
         if control:
             peak, by_hand = alternate(bed, cluster, control)
             bed.record("ops/s during the turns", peak)
@@ -143,7 +189,8 @@ def scale_out(bed: Testbed) -> None:
 
 def scale_in(bed: Testbed) -> None:
     """Grows like `out`, drains the new nodes under a lighter load, waits for merges, and measures the peak again."""
-    cluster = grow_under_load(bed)
+    cluster = saturate(bed)
+    grow_under_load(bed, cluster)
     before = bed.figures["ops/s before the growth"]
     clients = bed.start_load(cluster, rate=before * bed.options.share)
     bed.record("failed requests during the growth", sum(client.failed for client in bed.clients if client.report))
@@ -183,7 +230,7 @@ def hot_range(bed: Testbed) -> None:
     bed.start_load(cluster, quarters[2])
     after = bed.measure(max(bed.options.window, moved + bed.options.seconds - time.monotonic()))
     bed.record("share of that rate at the end", after.rate / before)
-    bed.record("seconds to 0.9 of that rate", seconds_to_reach(bed, 0.9 * before, moved))
+    bed.record("seconds to 0.9 of that rate", seconds_to_reach(bed.rates(moved), 0.9 * before))
 
 
 def sizes(bed: Testbed) -> None:
@@ -273,7 +320,7 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     add("--keys", type=int, default=100_000, help="the number of keys")
     add("--mib", type=int, default=0, help="the size of the data, which overrides --keys")
     add("--value-bytes", type=int, default=256, help="the size of a value")
-    add("--half-random", action="store_true", help="use values that compress to half")
+    add("--half-random", action=argparse.BooleanOptionalAction, default=False, help="use values that compress to half")
     add("--before", type=float, default=70, help="seconds of the phase before a change")
     add("--seconds", type=float, default=90, help="seconds of the main phase")
     add("--window", type=float, default=45, help="seconds at the end of a phase that give its rate")
@@ -286,7 +333,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = parser.add_subparsers(dest="name", required=True)
 
-    def command(name: str, run: Callable[[Testbed], None], **defaults: object) -> Callable[..., object]:
+    def command(name: str, run: Callable[..., None], **defaults: object) -> Callable[..., object]:
         formatter = argparse.ArgumentDefaultsHelpFormatter
         sub = commands.add_parser(name, help=run.__doc__, description=run.__doc__, formatter_class=formatter)
         add_common_options(sub)
@@ -302,6 +349,7 @@ def parse_options() -> argparse.Namespace:
     add = command("out", scale_out, nodes=[6], turns=100)
     add("--layout", nargs="+", choices=["auto", *FIXED_LAYOUTS, "separate"], help="layouts to compare")
     add("--control", choices=FIXED_LAYOUTS, help="a layout that takes turns with `auto` after its growth")
+    command("growth", growth, nodes=[6], mib=2048, value_bytes=1024, half_random=True, before=240, seconds=240)
     add = command("in", scale_in, nodes=[6], turns=100)
     add("--share", type=float, default=0.4, help="the load during the drain, as a share of the peak of three nodes")
     add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
@@ -333,6 +381,8 @@ def parse_options() -> argparse.Namespace:
         parser.error("--control needs the layout `auto`")
     if "leaders" in [*options.layout, vars(options).get("control")] and not set(options.nodes) <= {6, 12}:
         parser.error("the layout `leaders` needs 6 or 12 nodes")
+    if options.name == "growth" and 3 in options.nodes:
+        parser.error("`growth` needs more than 3 nodes")
     if options.name == "in" and options.load == "redis":
         parser.error("`in` does not support --load redis, whose clients would stay on the drained nodes")
     if options.load == "large":
@@ -344,14 +394,29 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
-def run_once(options: argparse.Namespace, title: str, groups: dict[str, Path], stack: contextlib.ExitStack) -> Figures:
-    bed = Testbed(stack, options, options.nomad, groups)
-    bed.log(f"{options.name}: {title}")
+@contextlib.contextmanager
+def running(bed: Testbed, title: str) -> Iterator[None]:
+    bed.log(title)
     with bed.timeline():
-        options.run(bed)
+        yield
     finish(bed.clients)
     bed.record("failed requests", sum(client.failed for client in bed.clients))
-    return bed.figures
+
+
+def run_once(options: argparse.Namespace, title: str, groups: dict[str, Path], stack: contextlib.ExitStack) -> Figures:
+    run: Callable[[Testbed], None] = options.run
+    of_control: Figures = {}
+    if options.name == "growth":
+        # The control ends first, so that the two clusters do not compete for the host.
+        with contextlib.ExitStack() as control_stack:
+            control = Testbed(control_stack, options, options.nomad, groups)
+            with running(control, f"control: {title}"):
+                run = functools.partial(growth, control=run_control(control))
+        of_control["failed requests of the control"] = control.figures["failed requests"]
+    bed = Testbed(stack, options, options.nomad, groups)
+    with running(bed, f"{options.name}: {title}"):
+        run(bed)
+    return bed.figures | of_control
 
 
 def interrupt(*_: object) -> None:

@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import json
+import math
 import os
 import shutil
 import subprocess
@@ -16,12 +17,15 @@ from typing import Any
 
 from control_groups import Limits
 from core import MIB
-from launcher import Launcher, wait_until
+from launcher import ClusterError, Launcher, wait_until
 from local_cluster import LOOPBACK, Cluster, process_cpu_seconds
 from scale_clients import ClientProcess, finish
+from scale_rates import THREAD_CLASSES, Interval, Threads, between, seconds_by_class
 
 # Less data loads within seconds even under a quota.
 BULK_LOAD_BYTES = 64 * MIB
+OLD_NODES = slice(0, 3)
+NEW_NODES = slice(3, None)
 
 
 class LimitedLauncher(Launcher):
@@ -45,6 +49,7 @@ class Counters:
     operations: float
     # The CPU seconds of each node, by process ID.
     cpu: list[dict[int, float]]
+    threads: list[Threads]
     idle_seconds: float
 
 
@@ -58,6 +63,21 @@ class Window:
         self.idle_cores = (last.idle_seconds - first.idle_seconds) / self.seconds
         before = {pid: used for node in first.cpu for pid, used in node.items()}
         self.cores = [sum(used - before.get(pid, 0) for pid, used in node.items()) / self.seconds for node in last.cpu]
+        earlier = {thread: used for node in first.threads for thread, used in node.items()}
+        self._classes = [seconds_by_class(cores * self.seconds, earlier, now) for cores, now in zip(self.cores, last.threads)]
+
+    def cpu_seconds(self, thread_class: str, nodes: slice) -> float:
+        return sum(node[thread_class] for node in self._classes[nodes])
+
+
+def read_threads(pid: int) -> Threads:
+    threads = {}
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        # A thread can end before it is read.
+        with contextlib.suppress(OSError):
+            name, _, fields = (task / "stat").read_text().partition("(")[2].rpartition(")")
+            threads[int(task.name)] = (name, sum(map(int, fields.split()[11:13])) / os.sysconf("SC_CLK_TCK"))
+    return threads
 
 
 def user_shards(cluster: Cluster) -> list[Any]:
@@ -211,15 +231,28 @@ class Testbed:
         self.wait(min(seconds, self.options.window))
         return Window(first, self._counters())
 
+    def wait_for_timeline(self) -> None:
+        """Waits until the timeline includes the present moment."""
+        now = time.monotonic()
+        if not self.wait(60 + self.options.interval, lambda: any(window.end >= now for window in self.windows)):
+            raise ClusterError("the timeline has stopped")
+
+    def rates(self, start: float, seconds: float = math.inf) -> list[Interval]:
+        """The timeline so far, counted from `start`."""
+        return between((Interval(one.end - one.seconds, one.end, one.rate) for one in self.windows), start, start + seconds)
+
     def _counters(self) -> Counters:
         cpu: list[dict[int, float]] = []
+        threads: list[Threads] = []
         for node in self.nodes:
             cpu.append({})
+            threads.append({})
             # A process can exit between the two readings.
             with contextlib.suppress(OSError):
                 cpu[-1] = {pid: process_cpu_seconds(pid) for pid in node.pids()}
+                threads[-1] = {thread: used for pid in cpu[-1] for thread, used in read_threads(pid).items()}
         idle_seconds = sum(map(int, Path("/proc/stat").read_text().split()[4:6])) / os.sysconf("SC_CLK_TCK")
-        return Counters(time.monotonic(), sum(client.operations for client in self.clients), cpu, idle_seconds)
+        return Counters(time.monotonic(), sum(client.operations for client in self.clients), cpu, threads, idle_seconds)
 
     @contextlib.contextmanager
     def timeline(self) -> Iterator[None]:
@@ -242,7 +275,9 @@ class Testbed:
             use = " ".join(f"{100 * cores / (node.cores or 1):3.0f}" for cores, node in zip(window.cores, self.nodes))
             failed = sum(client.failed for client in self.clients)
             load = f"{window.rate:7,.0f}/s, {failed} failed | CPU % {use} | idle cores {window.idle_cores:.1f}"
-            self.log(" | ".join([load, *map(self._poll_layout, list(self._clusters))]))
+            used = {name: window.cpu_seconds(name, OLD_NODES) for name in THREAD_CLASSES}
+            shares = " ".join(f"{name} {100 * seconds / (sum(used.values()) or 1):.0f}" for name, seconds in used.items())
+            self.log(" | ".join([load, f"threads % {shares}", *map(self._poll_layout, list(self._clusters))]))
 
     def _poll_layout(self, cluster: Cluster) -> str:
         listing = subprocess.run(cluster.command("shard", "ls", "-ojson", "--timeout=3s"), capture_output=True)

@@ -1,0 +1,82 @@
+"""The arithmetic of `scale.py`: figures that describe a rate over time, and the shares of CPU time."""
+
+import itertools
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+THREAD_CLASSES = ["requests", "log", "background"]
+BACKGROUND_THREADS = {"behind", "audit", "history", "removal"}
+
+# The name and the CPU seconds of each thread, by thread ID.
+Threads = Mapping[int, tuple[str, float]]
+
+
+@dataclass(frozen=True)
+class Interval:
+    """A time in which the rate counts as constant. The intervals of a list are consecutive."""
+
+    start: float
+    end: float
+    rate: float
+
+
+def between(intervals: Iterable[Interval], start: float, end: float) -> list[Interval]:
+    """Cuts out the time from `start` to `end`, and counts it from 0."""
+    cut = (Interval(max(one.start, start) - start, min(one.end, end) - start, one.rate) for one in intervals)
+    return [one for one in cut if one.start < one.end]
+
+
+def mean_rate(intervals: list[Interval]) -> float:
+    return sum(one.rate * (one.end - one.start) for one in intervals) / (intervals[-1].end - intervals[0].start)
+
+
+def lowest_rate(intervals: list[Interval], seconds: float) -> float:
+    """The lowest mean over any `seconds`, or the mean of a shorter list."""
+    first, last = intervals[0].start, intervals[-1].end - seconds
+    # The mean changes linearly while neither end of the window crosses a boundary.
+    starts = [start for one in intervals for start in [one.start, one.end - seconds] if first <= start <= last]
+    return min(mean_rate(between(intervals, start, start + seconds)) for start in starts or [first])
+
+
+def lost_work(intervals: list[Interval], rate: float) -> float:
+    """The area of the largest dip below `rate`, in seconds of that rate.
+
+    A brief recovery within the dip is subtracted. A gain before or after the dip is not.
+    """
+    deficit = largest = 0.0
+    for one in intervals:
+        deficit = max(0.0, deficit + (1 - one.rate / rate) * (one.end - one.start))
+        largest = max(largest, deficit)
+    return largest
+
+
+def seconds_to_reach(intervals: list[Interval], rate: float) -> float:
+    """The end of the first of two consecutive intervals with at least `rate`.
+
+    The first interval does not count, because its rate includes time before the change.
+    """
+    pairs = itertools.pairwise(intervals[1:])
+    return next((first.end for first, second in pairs if min(first.rate, second.rate) >= rate), math.inf)
+
+
+def needed_bytes(replica_bytes: float, shards: Iterable[tuple[int, int]]) -> float:
+    """The bytes that a layout must copy, if one replica of all shards has `replica_bytes`.
+
+    Each shard is given as its size in any unit, and the number of its voters on new nodes.
+    """
+    listed = list(shards)
+    return replica_bytes * sum(size * copies for size, copies in listed) / max(1, sum(size for size, _ in listed))
+
+
+def seconds_by_class(total: float, before: Threads, after: Threads) -> dict[str, float]:
+    """Divides the `total` CPU seconds that a node has used between two readings of its threads.
+
+    Most background threads start and end between two readings, so their class gets all that the others have not used.
+    """
+    seconds = dict.fromkeys(THREAD_CLASSES, 0.0)
+    for thread, (name, used) in after.items():
+        if name not in BACKGROUND_THREADS:
+            seconds["log" if name == "wal" else "requests"] += used - before.get(thread, (name, 0))[1]
+    seconds["background"] = max(0.0, total - sum(seconds.values()))
+    return seconds

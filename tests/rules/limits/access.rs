@@ -9,8 +9,8 @@ use nodenomad_node::meta::token_use;
 use super::{NO_TEST, Row, bytes, ms};
 
 pub fn rows() -> Vec<Row> {
-    const ACCESS: &str = "model::access::directory::user_role_and_credential_limits_are_enforced";
-    const PASSWORDS: &str = "node::authentication::tests::concurrent_password_checks_are_bounded";
+    const ACCESS: &str = "model::metadata::access::directory::user_role_and_credential_limits_are_enforced";
+    const PASSWORDS: &str = "node::features::authentication::tests::concurrent_password_checks_are_bounded";
     vec![
         (
             "users; roles other than the built-in ones",
@@ -34,7 +34,7 @@ pub fn rows() -> Vec<Row> {
             "rules per role",
             access::RULES_MAX.to_string(),
             "rejected",
-            "model::access::check_role_validates_name_and_rules",
+            "model::metadata::access::check_role_validates_name_and_rules",
         ),
         ("roles per user", access::ROLES_OF_USER_MAX.to_string(), "rejected", NO_TEST),
         ("length of a user or role name", bytes(access::NAME_MAX_BYTES), "rejected", NO_TEST),
@@ -48,13 +48,13 @@ pub fn rows() -> Vec<Row> {
             "password size",
             bytes(identity::password::PASSWORD_MAX_BYTES),
             "rejected",
-            "node::authentication::tests::all_invalid_secrets_fail_with_the_same_error",
+            "node::features::authentication::tests::all_invalid_secrets_fail_with_the_same_error",
         ),
         (
             "valid certificates issued per password or token",
             logins::LOGINS_MAX.to_string(),
             "the oldest certificate is removed",
-            "node::meta::controller::logins::oldest_login_certificates_are_evicted",
+            "node::meta::controller::security::logins::oldest_login_certificates_are_evicted",
         ),
         (
             "lifetime of a user's token",
@@ -67,19 +67,19 @@ pub fn rows() -> Vec<Row> {
             "audit log files",
             format!("{} of {} each", audit::files::FILES_MAX, bytes(audit::files::FILE_MAX_BYTES)),
             "the oldest file is deleted",
-            "node::audit::files::rotation_deletes_the_oldest_file",
+            "node::features::audit::files::rotation_deletes_the_oldest_file",
         ),
         (
             "audit log lines waiting to be written to disk",
             audit::QUEUE_MAX.to_string(),
             "further lines are dropped; a later line reports how many",
-            "node::audit::tests::lost_lines_are_counted_and_reported",
+            "node::features::audit::tests::lost_lines_are_counted_and_reported",
         ),
         (
             "denied requests and logins logged per caller per minute; callers logged per minute",
             format!("{}; {}", audit::rate_limit::LISTED_MAX, audit::rate_limit::CALLERS_MAX),
             "further events are only counted",
-            "node::audit::rate_limit::number_of_recorded_callers_is_bounded",
+            "node::features::audit::rate_limit::number_of_recorded_callers_is_bounded",
         ),
         (
             "audit log lines returned by one read",

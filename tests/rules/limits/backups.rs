@@ -23,7 +23,7 @@ pub fn rows() -> Vec<Row> {
                 bytes(retention::HISTORY_FREE_BYTES)
             ),
             "`retention_ms` is reduced proportionally, but not below the time that a commit may take",
-            "model::retention::retention_shrinks_with_history_size_but_outlasts_a_commit",
+            "model::shard::retention::retention_shrinks_with_history_size_but_outlasts_a_commit",
         ),
         (
             "backups that hold history at the same time; duration of a hold unless it is renewed",
@@ -39,7 +39,7 @@ pub fn rows() -> Vec<Row> {
                 bytes(backup::HELD_MAX_BYTES)
             ),
             "the history is pruned as usual, and the backup continues at a later timestamp",
-            "model::backup::holds_protect_history_until_they_expire",
+            "model::metadata::backup::holds_protect_history_until_they_expire",
         ),
         (
             "retention period of the backup log",

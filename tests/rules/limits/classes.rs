@@ -11,13 +11,13 @@ pub fn rows() -> Vec<Row> {
             "prefixes with a class; those with their own shards",
             format!("{}; {}", class::CLASSES_MAX, class::OWN_SHARDS_MAX),
             "`class set` is refused",
-            "model::class::the_number_of_classes_is_limited",
+            "model::metadata::class::the_number_of_classes_is_limited",
         ),
         (
             "length of a prefix with a class",
             bytes(class::PREFIX_MAX_BYTES),
             "`class set` is refused",
-            "model::class::refusals_give_the_reason",
+            "model::metadata::class::refusals_give_the_reason",
         ),
         (
             "internal: keys per node that wait for a renewal of their TTL",

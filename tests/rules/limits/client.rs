@@ -12,7 +12,7 @@ pub fn rows() -> Vec<Row> {
             "writes in progress per client and shard",
             IN_FLIGHT_MAX.to_string(),
             "further writes wait until their timeout",
-            "client::session::writes_in_progress_are_bounded_per_shard",
+            "client::request::session::writes_in_progress_are_bounded_per_shard",
         ),
         (
             "requests in progress per client and node",

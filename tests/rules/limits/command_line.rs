@@ -51,7 +51,7 @@ pub fn rows() -> Vec<Row> {
             "size of a transaction script; nesting depth of `if`",
             format!("{}; {}", bytes(script::SCRIPT_MAX_BYTES), script::DEPTH_MAX),
             "rejected",
-            "model::script::depth_and_length_are_bounded",
+            "model::requests::script::depth_and_length_are_bounded",
         ),
         (
             "attempts of a transaction that keeps conflicting with others",

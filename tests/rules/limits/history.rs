@@ -12,19 +12,19 @@ pub fn rows() -> Vec<Row> {
             "age of a node's load history",
             ms(load_history::SPAN_MAX_MS),
             "older steps are overwritten",
-            "node::history::load_matches_a_model_past_the_end_of_every_ring",
+            "node::features::history_recorder::load_matches_a_model_past_the_end_of_every_ring",
         ),
         (
             "points in one query of the load history",
             load_history::POINTS_MAX.to_string(),
             "the request is rejected",
-            "model::load_history::malformed_windows_are_rejected",
+            "model::reports::load_history::malformed_windows_are_rejected",
         ),
         (
             "events that a node keeps, and separately its leader changes",
             files::EVENTS_MAX.to_string(),
             "the oldest are overwritten",
-            "node::history::timeline_keeps_the_newest_events_across_restarts",
+            "node::features::history_recorder::timeline_keeps_the_newest_events_across_restarts",
         ),
         (
             "events in one page",
@@ -36,13 +36,13 @@ pub fn rows() -> Vec<Row> {
             "internal: open alerts per node",
             timeline::ALERTS_MAX.to_string(),
             "further problems are not recorded",
-            "model::timeline::lasting_problem_becomes_one_alert_with_a_start_and_an_end",
+            "model::reports::timeline::lasting_problem_becomes_one_alert_with_a_start_and_an_end",
         ),
         (
             "internal: free disk space that the history leaves unused",
             bytes(files::FREE_MIN_BYTES),
             "the history has a gap",
-            "node::history::nothing_is_written_to_a_nearly_full_disk",
+            "node::features::history_recorder::nothing_is_written_to_a_nearly_full_disk",
         ),
         (
             "internal: history updates waiting for the disk",
@@ -66,7 +66,7 @@ pub fn rows() -> Vec<Row> {
             "internal: backups and restores whose progress is listed",
             backup_runs::RUNS_MAX.to_string(),
             "the oldest ended run is dropped; if none has ended, the new run is not listed",
-            "model::backup_runs::full_list_drops_only_ended_runs",
+            "model::metadata::backup_runs::full_list_drops_only_ended_runs",
         ),
     ]
 }

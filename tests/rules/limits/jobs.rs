@@ -23,7 +23,7 @@ pub fn rows() -> Vec<Row> {
             "ended jobs of one user that keep their undo window (`data_undo_window_ms`)",
             UNDOABLE_PER_USER_MAX.to_string(),
             "the oldest can no longer be undone",
-            "model::data_job::surplus_jobs_lose_their_windows_unless_an_undo_needs_them",
+            "model::jobs::data_job::surplus_jobs_lose_their_windows_unless_an_undo_needs_them",
         ),
         (
             "history held for undo per shard; it is a quarter less while a backup or the backup log holds history",
@@ -32,7 +32,7 @@ pub fn rows() -> Vec<Row> {
                 bytes(HELD_MAX_BYTES)
             ),
             "the jobs on that shard can no longer be undone, and the restore of its history cut is refused",
-            "model::data_job::a_job_holds_only_its_own_shards_and_gives_way_to_backups",
+            "model::jobs::data_job::a_job_holds_only_its_own_shards_and_gives_way_to_backups",
         ),
         (
             "ended jobs that stay listed for one user; for a cluster",

@@ -58,13 +58,13 @@ pub fn rows() -> Vec<Row> {
             "internal: revoked secrets that cannot be registered again",
             REVOKED_MAX.to_string(),
             "the oldest is forgotten",
-            "model::formation::tests::revocation_ends_both_secrets",
+            "model::schedule::formation::tests::revocation_ends_both_secrets",
         ),
         (
             "labels of a node; length of a label's key and of its value",
             format!("{LABELS_MAX}; {}", bytes(ZONE_MAX_BYTES)),
             "rejected",
-            "model::label::labels_are_validated_and_bounded",
+            "model::metadata::label::labels_are_validated_and_bounded",
         ),
         (
             "weight of a node; length of its zone's name",

@@ -13,13 +13,13 @@ pub fn rows() -> Vec<Row> {
             "name of a lock; in REST and gRPC",
             format!("{}; {}", bytes(NAME_MAX_BYTES), bytes(SHORT_NAME_MAX_BYTES)),
             "rejected",
-            "model::lock::locks_with_similar_names_share_no_key",
+            "model::requests::lock::locks_with_similar_names_share_no_key",
         ),
         (
             "holder ID; value that a holder publishes",
             format!("{}; {}", bytes(HOLDER_MAX_BYTES), bytes(PROCLAIMED_MAX_BYTES)),
             "rejected",
-            "model::lock::the_largest_ticket_and_entry_are_read_back",
+            "model::requests::lock::the_largest_ticket_and_entry_are_read_back",
         ),
         (
             "time to live",

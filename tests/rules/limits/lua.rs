@@ -41,7 +41,7 @@ pub fn rows() -> Vec<Row> {
                 bytes(scripts::SCRIPT_MAX_BYTES)
             ),
             "the earliest loaded scripts are evicted; an oversized script is rejected",
-            "node::meta::controller::scripts::oldest_scripts_are_evicted_first",
+            "node::meta::controller::records::scripts::oldest_scripts_are_evicted_first",
         ),
         (
             "internal: scripts cached per node",

@@ -38,7 +38,7 @@ pub fn rows() -> Vec<Row> {
             "published messages that subscribers have not read yet",
             of(|it| it.messages),
             "the slowest subscribers are disconnected",
-            "node::pubsub::subscribers::past_the_budget_the_slowest_subscriber_is_evicted",
+            "node::features::pubsub::subscribers::past_the_budget_the_slowest_subscriber_is_evicted",
         ),
         (
             "gateway requests that are incomplete or queued",
@@ -57,7 +57,7 @@ pub fn rows() -> Vec<Row> {
             "backlogs (indexes of the old changes that watches have yet to receive)",
             of(|it| it.change_feeds.min(private_constant(BACKLOG_FILE, "BUDGET_MAX_BYTES"))),
             "the watch scans its range again",
-            "node::store::backlog::pages_have_every_change_once_and_in_order_within_the_budget",
+            "node::store::tracking::backlog::pages_have_every_change_once_and_in_order_within_the_budget",
         ),
     ]
 }

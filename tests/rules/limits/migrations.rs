@@ -11,13 +11,13 @@ pub fn rows() -> Vec<Row> {
             "migrations in progress, including those that can still be undone",
             migration::MOVES_MAX.to_string(),
             "rejected",
-            "model::job::migration::concurrent_migrations_are_bounded",
+            "model::jobs::job::migration::concurrent_migrations_are_bounded",
         ),
         (
             "migrations per applied plan",
             plan::MOVES_MAX.to_string(),
             "rejected",
-            "model::job::plan::invalid_or_outdated_plans_are_rejected",
+            "model::jobs::job::plan::invalid_or_outdated_plans_are_rejected",
         ),
         (
             "internal: concurrent automatic jobs on user shards",
@@ -29,7 +29,7 @@ pub fn rows() -> Vec<Row> {
             "internal: concurrent automatic jobs that copy to the same node",
             placement::JOBS_PER_NODE_MAX.to_string(),
             "further jobs wait",
-            "model::placement::running_jobs_count_toward_the_limits",
+            "model::schedule::placement::running_jobs_count_toward_the_limits",
         ),
         (
             "finished migrations that are retained; plans that are retained",

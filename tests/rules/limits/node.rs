@@ -58,7 +58,7 @@ pub fn rows() -> Vec<Row> {
             "internal: bytes of a node's schedule of hashes with expiring fields",
             bytes(store::EXPIRING_HASHES_MAX_BYTES),
             "the hashes that are due last wait for their next access or the page scan; readers still hide expired fields",
-            "node::store::expiring_hashes::a_full_schedule_keeps_the_earliest_hashes",
+            "node::store::tracking::expiring_hashes::a_full_schedule_keeps_the_earliest_hashes",
         ),
         (
             "internal: bytes of the write-ahead log waiting to be written to disk",

@@ -104,7 +104,7 @@ pub fn rows() -> Vec<Row> {
             "subscribed channels and patterns per connection; distinct patterns per node",
             format!("{}; {}", pubsub::CHANNELS_MAX, pubsub::PATTERNS_MAX),
             "rejected",
-            "node::pubsub::subscribers::patterns_on_one_node_are_bounded",
+            "node::features::pubsub::subscribers::patterns_on_one_node_are_bounded",
         ),
         (
             "internal: minimum time for which the writes of a contended key are redirected to one queue; redirects per node",
@@ -178,7 +178,7 @@ pub fn rows() -> Vec<Row> {
             "absent keys that a command, script or `MULTI` block reads in addition to the keys per transaction",
             nodenomad_model::shard::txn::ABSENT_KEYS_MAX.to_string(),
             "further ones count as keys",
-            "client::txn::draft::absent_keys_have_their_own_limit",
+            "client::data::txn::draft::absent_keys_have_their_own_limit",
         ),
         (
             "entries that one `XREADGROUP` returns from a stream, or one `XAUTOCLAIM` claims",

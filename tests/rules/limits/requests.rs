@@ -25,7 +25,7 @@ pub fn rows() -> Vec<Row> {
             "requests waiting for their turn per node; per connection and queue once half of those are waiting",
             format!("{WAITING_MAX}; {LIGHT_WAITING_MAX}"),
             "busy error; the client retries",
-            "model::admission::a_half_full_queue_keeps_its_space_for_light_callers",
+            "model::requests::admission::a_half_full_queue_keeps_its_space_for_light_callers",
         ),
         (
             "slow requests that a node keeps; writes to its log per second; queues for the trace exporter",

@@ -28,13 +28,13 @@ pub fn rows() -> Vec<Row> {
             "internal: pairs of shard and region whose requests a node counts",
             request_origins::ORIGINS_MAX.to_string(),
             "further requests do not attract leaders",
-            "node::request_origins::number_of_origins_is_bounded",
+            "node::counters::request_origins::number_of_origins_is_bounded",
         ),
         (
             "internal: hot shards in capacity advice, and hot keys of each",
             capacity::HOT_MAX.to_string(),
             "only the hottest are named",
-            "model::capacity::hot_keys_are_the_few_with_a_large_share",
+            "model::reports::capacity::hot_keys_are_the_few_with_a_large_share",
         ),
         (
             "internal: findings of damage that a node keeps",
@@ -64,13 +64,13 @@ pub fn rows() -> Vec<Row> {
             "size of a shard that a merge copies instead of linking, including history",
             bytes(sizing::MERGED_MAX_BYTES),
             "the merge is rejected or aborted",
-            "model::job::merge::freeze_waits_until_all_replicas_are_clean",
+            "model::jobs::job::merge::freeze_waits_until_all_replicas_are_clean",
         ),
         (
             "time for which a merge freezes a shard",
             ms(merge::FROZEN_MAX_MS),
             "the merge is aborted",
-            "model::job::merge::merge_aborts_when_frozen_too_long",
+            "model::jobs::job::merge::merge_aborts_when_frozen_too_long",
         ),
         (
             "history of one key in a shard that a merge copies",

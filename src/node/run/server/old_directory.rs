@@ -22,9 +22,9 @@
 //! ## Invariants and what guards each
 //!
 //! - A start beside a running member of an earlier release changes no file, and such a member changes nothing if it
-//!   starts later: guarded by `process::upgrade::full_stop::release_4_never_runs_beside_this_program`.
+//!   starts later: guarded by `upgrade::full_stop::release_4_never_runs_beside_this_program`.
 //! - A majority of the nodes serves all data, and the others then get equal replicas: guarded by
-//!   `process::upgrade::directories_of_version_1_keep_all_data`.
+//!   `upgrade::directories_of_version_1_keep_all_data`.
 
 use std::io;
 use std::path::Path;

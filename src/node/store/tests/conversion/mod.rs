@@ -276,7 +276,8 @@ fn damaged_tree_is_reported_and_kept() {
             };
             let mut refused = 0;
             for (page, bytes) in tree.chunks(PAGE_BYTES).enumerate() {
-                let used = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at] != 0));
+                // The rest of a page has one of these two fillers.
+                let used = Vec::from_iter((0..bytes.len()).filter(|at| ![0, 0xff].contains(&bytes[*at])));
                 let Some(at) = used.get(used.len() / 2) else { continue };
                 println!("byte {at} of page {page}");
                 let disk = fixture.disk();

@@ -47,7 +47,7 @@ fn assert_this_program_refuses(cluster: &mut Cluster) {
     let refused = fails(cluster, "kv put refused 1", 2);
     assert!(refused.err.contains("below version 5") && refused.err.contains("stop all nodes"), "{refused:?}");
     cluster.client_program.clone_from(&old);
-    fails(cluster, "kv get refused", 1);
+    assert_eq!(run(cluster, "kv get refused").code, 1);
 
     for n in [0, 2] {
         let node = &mut cluster.nodes[n];

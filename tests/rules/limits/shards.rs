@@ -52,7 +52,7 @@ pub fn rows() -> Vec<Row> {
             "size of a shard's files that are copied to another node",
             format!("{} GiB", snapshot::FILE_MAX_BYTES >> 30),
             "the receiving node rejects the snapshot",
-            "node::replication::raft::snapshot::transfer_that_differs_from_the_offer_is_rejected",
+            "node::replication::raft::snapshot::runs_that_differ_from_the_offer_are_rejected",
         ),
         (
             "internal: size of a snapshot's manifest, with the deduplication table and the locks",

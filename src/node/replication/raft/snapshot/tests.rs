@@ -372,20 +372,28 @@ fn paused_transfer_releases_its_runs_when_the_disk_fills_up() {
 #[test]
 fn installation_of_a_large_snapshot_may_outlast_the_stall_timeout() {
     simulate(async {
-        let pair = Pair::new().await;
+        let mut pair = Pair::new().await;
+        let settings = Settings { migration_bytes_per_s: 2 << 20, ..Settings::default() };
+        pair.rate_limiter = RateLimiter::new(watch::channel(settings).1);
         for n in 0..6 {
             write(&pair.source, n..n + 1, 1 << 20);
         }
         pair.source.flush(|| async { io::Result::Ok(()) }).await.unwrap();
-        // The installation waits for this flush.
+        // The installation waits for this flush, which begins while the files are being sent.
         write(&pair.target, 0..1, VALUE_BYTES);
-        let slow_flush = pair.target.flush(|| async {
-            sleep(STALL_TIMEOUT + Duration::from_secs(4)).await;
-            io::Result::Ok(())
-        });
-        let (flushed, sent) = futures_util::future::join(slow_flush, pair.send()).await;
+        let slow_flush = async {
+            sleep(Duration::from_secs(1)).await;
+            let log_synced = || async {
+                sleep(STALL_TIMEOUT + Duration::from_secs(5)).await;
+                io::Result::Ok(())
+            };
+            pair.target.flush(log_synced).await
+        };
+        let begin = Instant::now();
+        let send = async { pair.send().await.map(|_| begin.elapsed()) };
+        let (flushed, sent) = futures_util::future::join(slow_flush, send).await;
         flushed.unwrap();
-        sent.unwrap();
+        assert!(sent.unwrap() > STALL_TIMEOUT + Duration::from_secs(5));
         pair.assert_installed().await;
     });
 }

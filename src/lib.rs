@@ -130,10 +130,12 @@ pub mod model {
         pub use nodenomad_model::version::ClusterVersion;
     }
 
-    /// The reasons for which a shard refuses a write.
+    /// The stored records of schemas, and the reasons for which a shard refuses a write.
     pub mod wire {
         #[doc(inline)]
-        pub use nodenomad_model::wire::Refusal;
+        pub use nodenomad_model::wire::{
+            FieldName, IndexRecord, Owner, Refusal, SchemaProgress, SchemaRecord,
+        };
     }
 }
 

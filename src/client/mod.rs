@@ -6,7 +6,7 @@
 //! times out.
 //!
 //! ```no_run
-//! # mod nodenomad { pub use {nodenomad_client as client, nodenomad_model as model}; }
+//! # mod nodenomad { pub use nodenomad_client as client; pub mod model { pub use nodenomad_model::data::key; } }
 //! use futures_util::TryStreamExt;
 //! use nodenomad::client::{Cas, Client, Expected, RangeQuery};
 //! use nodenomad::model::key::KeyRange;

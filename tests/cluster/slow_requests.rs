@@ -53,7 +53,7 @@ async fn with_hung_disks<T>(world: &World, machines: &[usize], request: impl Fut
 fn the_log_names_the_stage_that_is_delayed() {
     for_first("the_log_names_the_stage_that_is_delayed", [1, 2], |world| async move {
         let client = start(&world, 50).await;
-        let lines = LogCapture::start("nodenomad_node::slow_log=info");
+        let lines = LogCapture::start("nodenomad_node::counters::slow_log=info");
         let put = || client.put(b"/secret-key", "secret-value");
 
         with_hung_disks(&world, &[0, 1, 2], put()).await.unwrap();
@@ -111,7 +111,8 @@ fn fast_requests_are_recorded_only_if_traced_and_the_log_is_bounded() {
         assert_eq!(records(&world, &client).await.len(), before);
 
         sleep(Duration::from_secs(1)).await;
-        let (lines, traced) = (LogCapture::start("nodenomad_node::slow_log=info"), client.with_trace(TRACE));
+        let (lines, traced) =
+            (LogCapture::start("nodenomad_node::counters::slow_log=info"), client.with_trace(TRACE));
         let log = world.machine(0).node().requests.slow_log.clone();
         let mut exported = log.export().unwrap();
         let gets = (0..3 * RECORDS_MAX).map(|_| async { traced.get(b"/a").await.unwrap() });

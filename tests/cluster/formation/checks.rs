@@ -69,7 +69,7 @@ async fn findings(client: &Client) -> (Vec<ProblemKind>, Vec<String>) {
 fn lan_reveals_only_a_cluster_with_the_same_secret() {
     for_seeds("lan_reveals_only_a_cluster_with_the_same_secret", [1], |world| async move {
         let fleet = three_clusters(&world).await;
-        let log = LogCapture::start("nodenomad_node::formation=warn");
+        let log = LogCapture::start("nodenomad_node::joining::formation=warn");
         for n in [A, B] {
             watch_neighbors(&world, n, Neighbors::on_lan(Arc::new(Listing::default())));
         }

@@ -304,7 +304,8 @@ fn cluster_opens_with_two_founders_or_one_replica() {
 #[test]
 fn new_volumes_found_only_when_authorized() {
     for_seeds("new_volumes_found_only_when_authorized", [1], |world| async move {
-        let (fleet, log) = (Fleet::new(&world, 3, 3), LogCapture::start("nodenomad_node::formation=warn"));
+        let (fleet, log) =
+            (Fleet::new(&world, 3, 3), LogCapture::start("nodenomad_node::joining::formation=warn"));
         fleet.form(&FOUNDERS).await;
         fleet.setup(B).cluster_id = Some(fleet.map(A).cluster_id().to_owned());
         fleet.wipe(&FOUNDERS);

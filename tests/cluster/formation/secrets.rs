@@ -31,7 +31,7 @@ fn different_secret_is_reported_on_both_sides() {
         fleet.wait_for_reason(&[C], "a:7300 has a different secret").await;
         install(&fleet, &[C], "s");
         fleet.verify(&FOUNDERS).await;
-        let log = LogCapture::start("nodenomad_node::formation=warn");
+        let log = LogCapture::start("nodenomad_node::joining::formation=warn");
         fleet.start(&[D]).await;
         fleet.assert_waiting(&[D], "a:7300 has a different secret").await;
         assert!((3..=9).contains(&log.count("refused a node that has a different secret")), "{}", log.text());
@@ -42,7 +42,8 @@ fn different_secret_is_reported_on_both_sides() {
 #[test]
 fn two_clusters_report_each_other_until_one_is_wiped() {
     for_seeds("two_clusters_report_each_other_until_one_is_wiped", [1], |world| async move {
-        let (fleet, log) = (Fleet::new(&world, 4, 1), LogCapture::start("nodenomad_node::formation=warn"));
+        let (fleet, log) =
+            (Fleet::new(&world, 4, 1), LogCapture::start("nodenomad_node::joining::formation=warn"));
         fleet.setup(B).founders = vec![name(B)];
         [A, B].into_iter().for_each(|n| fleet.setup(n).single_node = true);
         fleet.start(&[B]).await;

@@ -42,7 +42,8 @@ fn assert_matches_golden<C: Collection<'static>, T: PartialEq + std::fmt::Debug>
 ) {
     let mut made = Row::default();
     made.change(&make);
-    let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("collection/tests/stored/{name}.txt"));
+    let file =
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("data/collection/tests/stored/{name}.txt"));
     if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() && !file.exists() {
         std::fs::write(&file, text(&made)).unwrap();
     }
@@ -94,7 +95,7 @@ fn storage_format_is_stable() {
 
 #[test]
 fn corrupt_data_does_not_panic() {
-    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("collection/tests/stored");
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("data/collection/tests/stored");
     let mut rng = Rng::new(5);
     for file in std::fs::read_dir(directory).unwrap() {
         let stored = row(&std::fs::read_to_string(file.unwrap().path()).unwrap());

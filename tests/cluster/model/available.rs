@@ -11,7 +11,7 @@ use nodenomad_net::wire::{AcceptRequest, AcceptState, AvailableWrite, Elements};
 use tokio::time::sleep;
 
 use super::reference::{Content, Entry};
-use super::{DAY_MS, LETTERS, Run, SECOND_MS, is_hash, key, string_names};
+use super::{DAY_MS, LETTERS, Run, SECOND_MS, is_hash, key, string_names, text};
 
 /// The time limit of each wait. No key is written that expires within a few of these.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -100,8 +100,15 @@ impl Run {
         self.confirm_writes(began_ms, expected).await;
         let letters = self.client.outbox(node, Body::DeadLetters(1)).await.unwrap().dead_letters;
         assert!(letters.is_empty(), "model: writes that were not concurrent left {letters:?}");
-        self.client.unset_class(prefix.as_bytes()).await.unwrap();
-        self.wait_for_writes(&prefix, Writes::Ordered).await;
+        self.remove_available_classes().await;
+    }
+
+    pub async fn remove_available_classes(&self) {
+        let classes = self.client.classes();
+        for owner in classes.iter().filter(|owner| owner.class.writes == Writes::Available) {
+            self.client.unset_class(&owner.prefix).await.unwrap();
+            self.wait_for_writes(&text(&owner.prefix), Writes::Ordered).await;
+        }
     }
 
     async fn wait_for_writes(&self, prefix: &str, writes: Writes) {

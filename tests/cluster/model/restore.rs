@@ -105,5 +105,7 @@ impl Run {
         let outcome = undo.run(&mut HistoryRestoreProgress::default(), |_| ()).await;
         outcome.unwrap_or_else(|error| panic!("model: history restore to {at}: {error:?}"));
         self.confirm_restored(began_ms, writes.into_iter().collect()).await;
+        // The restore also brings back the classes of that time.
+        self.remove_available_classes().await;
     }
 }

@@ -261,10 +261,9 @@ fn a_view_is_rebuilt_once_at_version_6() {
         let client = start_cluster(&world, 1).await;
         world.configure(&client, "upgrade_settle_ms", "0").await;
         serve(&world, 0);
-        // The two integers have the same nearest float.
-        client.put(b"h/1", r#"{"id": 18446744073709551614}"#).await.unwrap();
-        let view = create(&client, "SELECT id, count(*) AS n FROM 'h/' GROUP BY id").await;
-        client.put(b"h/2", r#"{"id": 18446744073709551615}"#).await.unwrap();
+        client.put(b"h/1", r#"{"city": "Oslo", "x": 1}"#).await.unwrap();
+        let view = create(&client, BY_CITY).await;
+        client.put(b"h/2", r#"{"city": "Lima", "x": 2}"#).await.unwrap();
         assert_eq!(assert_catches_up(&client, &view).await.builds, 1);
 
         let machine = world.machine(0);

@@ -110,7 +110,8 @@ async fn duplicates_take_effect_once_and_get_the_first_response() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_confined_row_is_not_recorded() {
-    let cluster = single_with("--label country=de");
+    let cluster = Cluster::single();
+    succeeds(&cluster, "node label n1 country=de --yes");
     succeeds(&cluster, "class set de/ persistent placement=performance label=country=de --yes");
     let http = Http::admin(&cluster, 0).await;
     http.put("/v1/kv?key=de/1").body("secret").await.ok();

@@ -344,6 +344,9 @@ fn an_index_over_confined_rows_is_refused_before_the_first_write() {
     for_seeds("an_index_over_confined_rows_is_refused_before_the_first_write", [1], |world| async move {
         world.labels.replace(vec!["country=de".to_owned()]);
         let client = world.start_single_node().await;
+        let is_labeled =
+            || async { !world.machine(0).node().view.current().map.labels(world.machine(0).id()).is_empty() };
+        world.until("the label is recorded", Duration::from_secs(60), is_labeled).await;
         client.apply_schema(CART).await.unwrap();
         client.put(b"/cart/1", r#"{"n": 1}"#).await.unwrap();
         let saved = save(&client).await;

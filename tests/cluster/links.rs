@@ -325,10 +325,11 @@ fn changes_of_the_meta_leader_postpone_no_repair() {
         world.machine(lost).lose();
         let lost_at = Instant::now();
         for leader in [other, 0].repeat(3) {
-            sleep(Duration::from_secs(7)).await;
+            // The explanation mentions only a silence of more than ten seconds.
+            sleep(Duration::from_secs(10)).await;
             world.transfer_leader(ShardId::META, leader).await;
             sleep(Duration::from_secs(3)).await;
-            let (shown, actual) = (unreachable_seconds(&client, node).await, lost_at.elapsed().as_secs());
+            let (actual, shown) = (lost_at.elapsed().as_secs(), unreachable_seconds(&client, node).await);
             assert!(shown.is_some_and(|shown| shown.abs_diff(actual) <= 2), "{shown:?} after {actual} s");
             assert!(actual >= 34 || voters(ShardId(1)).contains(&lost), "repaired after only {actual} s");
         }

@@ -102,7 +102,7 @@ impl Maintainer {
             return Err(QueryError::Refused(format!("{}; {}", leak.text, leak.hint)));
         }
         let (_, before) = self.begin().await?;
-        let is_exact = self.client.map().cluster_version >= EXACT_INTEGERS_SINCE.0;
+        let is_exact = before.is_exact || self.client.has_version(EXACT_INTEGERS_SINCE).await?;
         let was_build =
             must_build || before.at == 0 || !before.error.is_empty() || is_exact && !before.is_exact;
         let after = match was_build {

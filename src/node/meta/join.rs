@@ -120,6 +120,10 @@ impl JoinHandler {
         }
         for _ in 0..ATTEMPTS_MAX {
             match self.try_join(&request).await {
+                // Just after a full stop. The joiner would take this reply for that of an old cluster.
+                Ok(reply) if predates_versions(&reply) => {
+                    return refused("the members have not recorded their versions yet", true);
+                }
                 Ok(reply) => return reply,
                 Err(JoinRefusal::Meta(MetaError::Conflict)) => {}
                 Err(JoinRefusal::Meta(error)) => return refused(error, true),

@@ -40,7 +40,10 @@ fn commands_read_only_the_large_values_that_they_need() {
         // The scan and its checksum each read the newest version.
         values_read(&|| _ = succeeds(&cluster, &backup)),
         values_read(&|| assert_eq!(redis("FLUSHALL"), r"+OK\r\n")),
-        values_read(&|| assert!(!redis("INFO").contains("db0"))),
+        values_read(&|| {
+            let info = redis("INFO");
+            assert!(!info.contains("db0:"), "{info}");
+        }),
     ];
     assert_eq!(costs, [0, 0, 2, 0, 0]);
 }

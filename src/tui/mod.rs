@@ -12,8 +12,8 @@
 //! ```
 //!
 //! - [`poller`] queries the meta leader once per second, because that node receives the heartbeats of all
-//!   members. If the meta leader fails, the client library finds its successor. [`view_model`] prepares one
-//!   response for display, and [`history`] keeps earlier samples.
+//!   members. If the meta leader fails, the client library finds its successor. [`nodenomad_view::view_model`] prepares one
+//!   response for display, and [`nodenomad_view::history`] keeps earlier samples.
 //! - [`app`] holds the monitor's state. An event changes the state and can request an effect. [`keys`] is the
 //!   single table of key bindings, which drives key handling, the bottom line and the `?` help.
 //! - [`draw`] renders a frame into a buffer. [`screen`] has one file for each screen, except for

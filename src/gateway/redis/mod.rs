@@ -4,7 +4,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | error replies | [`error_replies`] for invalid commands; `cluster_errors` for failures in the cluster |
-//! | wire format | [`request`], [`reply`]; [`number`] parses and formats numbers as Redis does |
+//! | wire format | `resp::request`, `resp::reply`; `resp::number` parses and formats numbers as Redis does |
 //! | supported commands | [`command_table`], [`commands::catalog`] |
 //! | commands on keys | [`commands::strings`] and [`commands::keys`] operate on a [`commands::keyspace`]; [`commands::fast_path`] needs no transaction |
 //! | commands on collections | [`collections`] dispatches to [`collections::hashes`], [`collections::lists`], [`collections::sets`], [`collections::sorted_sets`], [`collections::streams`] and [`collections::object_encoding`], which operate on a [`collections::view`] and share [`collections::arguments`]; [`commands::page_cache`] |

@@ -3,7 +3,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | rolled-back and copied disks | [`incarnation`], [`handshake`] and [`copies`] prevent such a node from voting |
-//! | failures of this node | [`stall`] detects a hung disk, and [`quorum`] an isolated leader; [`isolation_detector`] finds the shards that the node cannot commit to, and [`isolation`] publishes them |
+//! | failures of this node | [`stall`] detects a hung disk, and [`quorum`] an isolated leader; `isolation_detector` finds the shards that the node cannot commit to, and [`isolation`] publishes them |
 //! | failures of other nodes | [`suspicion`] detects them; [`failover`] replaces their leaders before the timeouts of Raft expire |
 //! | broken links | [`relay`] routes calls around them; [`handover`] transfers leadership |
 //! | idle shards | [`node_heartbeat`] replaces the heartbeats of sleeping Raft groups |

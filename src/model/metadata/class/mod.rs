@@ -6,8 +6,8 @@
 //! is inherited from shorter prefixes. Keys that match no prefix are `persistent`.
 //!
 //! ```
-//! # use crate::metadata::class::{Class, Classes, PrefixClass};
-//! # use crate::data::key::Key;
+//! # use nodenomad_model::metadata::class::{Class, Classes, PrefixClass};
+//! # use nodenomad_model::data::key::Key;
 //! let class = Class::parse("session", &["ttl=1h"])?;
 //! let classes = Classes::from_iter([PrefixClass::new(b"/login/", class)?]);
 //! assert_eq!(classes.of(&Key::from_name(b"/login/ada")?).ttl_ms, Some(3_600_000));

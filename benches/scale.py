@@ -104,7 +104,7 @@ def grow_under_load(bed: Testbed, cluster: Cluster) -> float:
 
 
 def run_control(bed: Testbed) -> list[Interval]:
-    """Returns the rates of three nodes that nobody joins, at the age at which other clusters grow."""
+    """Returns the rates of three nodes that no node joins, at the age at which other clusters grow."""
     saturate(bed)
     started = time.monotonic()
     bed.wait(bed.options.seconds)

@@ -137,7 +137,7 @@ func (a *attempts) end(ctx context.Context, err error, sent bool) *Error {
 	return failure
 }
 
-// reconsider makes a failure retryable if a new context file can cure it.
+// reconsider makes a failure retryable if a new context file can resolve it.
 func (a *attempts) reconsider(failure *Error) {
 	pool := a.client.pool
 	switch {

@@ -161,7 +161,7 @@ pub struct ProcessorSupply {
 
 impl ProcessorSupply {
     /// How many more processors this process could have used in the `seconds` since `start`: the idle ones, as far as
-    /// the other processes in its cgroups have left room in the quotas.
+    /// the other processes in its cgroups have not used up the quotas.
     pub fn unused_since(&self, start: &ProcessorSupply, seconds: f64) -> f64 {
         let rate = |start_ms: Option<u64>, now_ms: Option<u64>| {
             Some(now_ms?.saturating_sub(start_ms?) as f64 / 1e3 / seconds)

@@ -2,7 +2,7 @@
 //!
 //! Opening a store converts it. This module does that before any replica runs, because a replica that won an election
 //! could not serve until the last conversion had ended. Each conversion needs space for a copy of its replica, and then
-//! frees the B-tree, so the small ones make room for the large ones.
+//! frees the B-tree, so the small ones free disk space for the large ones.
 
 use std::io;
 

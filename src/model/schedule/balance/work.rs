@@ -52,7 +52,7 @@ pub struct Processors {
     pub capacity: f64,
     /// What the node has used.
     pub used: f64,
-    /// What no process has used of those processors, as far as every quota of the node has had room for it.
+    /// The idle capacity of those processors, limited by the unused part of each quota of the node.
     pub idle: f64,
 }
 

@@ -12,7 +12,6 @@ use nodenomad_model::jobs::data_job::{
 };
 use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::Reason;
-use nodenomad_model::shard::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_view::humanize::counted;
 use nodenomad_view::jobs::JobView;
@@ -22,7 +21,7 @@ use super::outcome::Outcome;
 
 const LIST: &str = "nomad job ls";
 const UNSEEN_DELETES: &str =
-    "below cluster version 6, a key also returns if a client has deleted it again while it was absent";
+    "the job precedes cluster version 6, so a key returns even if a client has deleted it again";
 
 /// How a command runs its job.
 #[derive(Clone, Copy)]
@@ -365,8 +364,7 @@ pub async fn revert(
         renamed => format!("{summary}, plus {renamed} under the prefix restored/"),
     };
     let can_rename = report.kept > 0 && choice.on_conflict() != OnConflict::Rename;
-    let is_old = matches!(client.has_version(DELETE_RECORDS_SINCE).await, Ok(false));
-    let unseen = (is_old && target.is_deletion()).then(|| UNSEEN_DELETES.to_owned());
+    let unseen = target.may_miss_deletes().then(|| UNSEEN_DELETES.to_owned());
     Ok(outcome.warn(can_rename.then_some(repetition)).warn(unseen).finished(summary, job))
 }
 

@@ -49,6 +49,9 @@ pub const EXAMPLES_MAX: usize = 10;
 /// A page without changes ends after this many keys, so that the progress advances.
 const UNCHANGED_KEYS_MAX: u64 = 50_000;
 
+const DEFINITIONS_EXPIRED: &str = "the history of the classes, schemas and views has expired, so deleted ones would \
+                                   not return; --accept-missing restores only the keys";
+
 /// The key range and target time of a restore from history.
 #[derive(Clone)]
 pub struct HistoryRestore {
@@ -250,19 +253,6 @@ impl HistoryRestore {
         self.range.clone().without_hidden()
     }
 
-    /// Whether the cluster still has the history of the keys, but no longer that of the definitions. A restore then
-    /// cannot bring back those that were deleted since.
-    pub async fn lacks_definitions(&self, choice: &RestoreChoice) -> Result<bool, Error> {
-        match Catalog::read(&self.client, Some(self.at)).await {
-            Err(Error::TooOld(_)) => match self.differs(choice, &self.keys()).await {
-                // The restore reports this itself.
-                Err(Error::TooOld(_)) => Ok(false),
-                compared => compared.map(|_| true),
-            },
-            read => read.map(|_| false),
-        }
-    }
-
     /// Checks permissions and classes, and compares the definitions. Changes nothing. A restore that continues passes the
     /// time of its start, so that it gets the same plan again.
     pub async fn plan(
@@ -276,6 +266,11 @@ impl HistoryRestore {
         let spans = self.client.plan_bulk(&Request::new(Operation::Restore, range.clone(), verbs)).await?;
         let mut plan = HistoryPlan { choice, ..HistoryPlan::default() };
         let then = match Catalog::read(&self.client, Some(self.at)).await {
+            Err(Error::TooOld(_)) if !plan.choice.accept_missing => {
+                // If the history of the keys has expired too, the option would not help.
+                self.differs(&plan.choice, &range).await?;
+                return Err(self.client.refusal(DEFINITIONS_EXPIRED.to_owned()));
+            }
             Err(Error::TooOld(_)) => {
                 plan.warnings
                     .push("the definitions of that time have expired, and are not restored".to_owned());

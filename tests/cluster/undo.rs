@@ -6,15 +6,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
+use nodenomad_client::schema::SchemaError;
 use nodenomad_client::{Client, Error, PutOptions, RangeQuery, Txn};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::RowKind;
-use nodenomad_model::jobs::data_job::RestoreChoice;
+use nodenomad_model::jobs::data_job::wire::{Range, RestoreHistory};
+use nodenomad_model::jobs::data_job::{JobKind, JobRequest, RestoreChoice};
 use nodenomad_net::rng::Rng;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::time::sleep;
+
+use crate::data_jobs::{request, run};
 
 fn prefix() -> KeyRange {
     KeyRange::with_prefix(b"p/").unwrap()
@@ -57,20 +61,23 @@ fn definitions_can_expire_before_the_history_of_idle_keys() {
         client.set_class(b"p/", "persistent", &["ttl=1d"]).await.unwrap();
         client.put(b"p/1", "old").await.unwrap();
         let at = client.fresh_snapshot().await.unwrap().at();
-        let restore = HistoryRestore {
-            client: client.clone(),
-            range: prefix(),
-            at,
-            dry_run: true,
-            rng: world.rng.fork(),
+        let restore = async |accept_missing| {
+            let history =
+                RestoreHistory { range: Some(Range::new(&prefix())), at: at.0, ..Default::default() };
+            let choice = Some(RestoreChoice { accept_missing, ..RestoreChoice::default() });
+            run(&client, JobRequest { choice, no_undo: true, ..request(JobKind::RestoreHistory(history)) })
+                .await
         };
-        let all = RestoreChoice::default();
-        assert!(!restore.lacks_definitions(&all).await.unwrap());
         sleep(Duration::from_secs(120)).await;
         client.unset_class(b"p/").await.unwrap();
-        assert!(restore.lacks_definitions(&all).await.unwrap());
+        let refusal = format!("{:?}", restore(false).await.unwrap_err());
+        assert!(refusal.contains("--accept-missing"), "{refusal}");
+        let warnings = restore(true).await.unwrap().warnings;
+        assert!(warnings.iter().any(|it| it.contains("have expired")), "{warnings:?}");
+        sleep(Duration::from_secs(120)).await;
         client.put(b"p/1", "new").await.unwrap();
-        assert!(!restore.lacks_definitions(&all).await.unwrap(), "the keys' own history is gone too");
+        let error = restore(false).await.unwrap_err();
+        assert!(matches!(error, SchemaError::Request(Error::TooOld(_))), "{error:?}");
     });
 }
 

@@ -49,7 +49,6 @@ pub struct Options<'a> {
     pub choice: &'a RestoreChoice,
     pub dry_run: bool,
     pub replace_definitions: bool,
-    pub accept_missing: bool,
     pub freeze: bool,
     pub job: JobArgs,
 }
@@ -72,15 +71,6 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
         dry_run,
         rng: Rng::system(),
     };
-    if !options.accept_missing
-        && restore(true).lacks_definitions(options.choice).await.or_fail(|| failed(at))?
-    {
-        return Err(Failure::usage(failed(at))
-            .because(
-                "the history of the classes, schemas and views has expired, so deleted ones would not return",
-            )
-            .hint("add --accept-missing to restore only the keys, or restore from a backup"));
-    }
     if options.dry_run {
         let checked = jobs::check(&client, job_kind(&restore(false), options), Some(options.choice)).await;
         ui.warn_all(&checked.or_fail(|| failed(at))?);

@@ -198,7 +198,8 @@ struct RestoreReport {
 impl Restore {
     pub async fn run(self, global: &Global) -> CommandResult {
         check_prefix(self.prefix.as_ref(), self.keys.all, "restored")?;
-        let choice = self.keys.choice(&self.naming)?;
+        let mut choice = self.keys.choice(&self.naming)?;
+        choice.accept_missing = self.accept_missing;
         match (&self.place, &self.prefix, self.which.at) {
             (Some(location), ..) => {
                 let location_args = LocationArgs { place: location.clone(), key: self.key.clone() };
@@ -210,7 +211,6 @@ impl Restore {
                     choice: &choice,
                     dry_run: self.dry_run,
                     replace_definitions: self.replace_definitions,
-                    accept_missing: self.accept_missing,
                     freeze: self.freeze,
                     job: JobArgs { detach: self.detach, no_undo: self.no_undo },
                 };

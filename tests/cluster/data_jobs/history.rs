@@ -6,6 +6,7 @@ use nodenomad_client::Error;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::jobs::data_job::{OnConflict, RestoreChoice};
+use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, ShardMerge};
 use nodenomad_simulation::for_seeds;
@@ -75,6 +76,22 @@ fn an_undo_after_a_recovery_reverts_the_keys_of_the_intact_shards() {
             rest.warnings
         );
         assert_eq!(numbers(&client).await, expected(|n| n).into_iter().take(30).collect());
+    });
+}
+
+#[test]
+fn an_undo_that_could_miss_deletes_needs_a_policy() {
+    for_seeds("an_undo_that_could_miss_deletes_needs_a_policy", [1], |world| async move {
+        world.supports.set(VersionRange { highest: ClusterVersion(5), ..SUPPORTED });
+        let client = start(&world, 1).await;
+        fill(&client).await;
+        let id = run(&client, deletion("p")).await.unwrap().id;
+        let refusal = explain(run(&client, undo_of(id)).await.unwrap_err());
+        assert!(refusal.contains("--on-conflict keep"), "{refusal}");
+        assert!(numbers(&client).await.is_empty());
+        let choice = Some(RestoreChoice::new(&[], OnConflict::Keep));
+        run(&client, JobRequest { choice, ..undo_of(id) }).await.unwrap();
+        assert_eq!(numbers(&client).await, expected(|n| n));
     });
 }
 

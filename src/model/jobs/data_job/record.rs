@@ -180,6 +180,11 @@ impl DataJob {
         matches!(self.kind(), Some(Kind::Delete(_)))
     }
 
+    /// Whether an undo can bring back a key that a client has deleted again while it was absent.
+    pub fn may_miss_deletes(&self) -> bool {
+        !self.records_deletes && (self.is_deletion() || self.counts().deleted > 0)
+    }
+
     /// The timestamp after which a write takes its key out of this deletion.
     pub fn written_until(&self) -> Option<Timestamp> {
         self.request

@@ -9,12 +9,13 @@ use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::jobs::bulk::{self, Action, Catalog, Kind, Operation, Refusal};
-use nodenomad_model::jobs::data_job::wire::{ApplySchema, Range};
+use nodenomad_model::jobs::data_job::wire::{ApplySchema, Range, Undo};
 use nodenomad_model::jobs::data_job::{DataJob, JobKind, JobRequest, grants, range_arguments};
 use nodenomad_model::jobs::history_cut::subtract;
 use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::requests::lock;
+use nodenomad_model::shard::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_schema::{Schema, StoredSchema, TEXT_MAX_BYTES};
 use prost::Message;
@@ -69,6 +70,7 @@ impl Controller {
             started_at,
             history_since: started_at,
             undo_window_ms: self.clock.pending_step().extend(cluster.settings.data_undo_window_ms),
+            records_deletes: cluster.map.cluster_version() >= DELETE_RECORDS_SINCE,
             ..DataJob::default()
         };
         grants(&cluster.access, user, &job.needs()).map_err(|refusal| refused(user, &refusal))?;
@@ -76,7 +78,7 @@ impl Controller {
             divide(cluster, operation, &mut job).map_err(|refusal| refused(user, &refusal))?;
         }
         match kind {
-            JobKind::Undo(undo) => self.plan_undo(cluster, undo.job, &mut job)?,
+            JobKind::Undo(undo) => self.plan_undo(cluster, *undo, &mut job)?,
             JobKind::RestoreBackup(restore) => {
                 job.freezes = restore.freeze;
                 job.give_up_undo("a restore from a backup keeps no history");
@@ -153,7 +155,8 @@ impl Controller {
         })
     }
 
-    fn plan_undo(&self, cluster: &ClusterMetadata, id: u64, job: &mut DataJob) -> Result<(), AdminError> {
+    fn plan_undo(&self, cluster: &ClusterMetadata, undo: Undo, job: &mut DataJob) -> Result<(), AdminError> {
+        let id = undo.job;
         let mut target = DataJob::clone(find_job(cluster, id)?);
         let lost = LostHistory::of(cluster, &self.watermarks(), &target);
         lost.iter().for_each(|lost| lost.note_in(&mut target));
@@ -168,6 +171,11 @@ impl Controller {
             Some("is unfinished, and a cancellation has neither a key selection nor a dry run")
         } else if is_partial && target.has_defined && !target.has_kept_keys {
             Some("has changed definitions, so its first undo must cover all its keys")
+        } else if target.may_miss_deletes() && !(undo.overwrite || choice.is_per_key()) {
+            Some(
+                "precedes cluster version 6, so a key would return even if a client has deleted it again; \
+                 --on-conflict keep accepts that",
+            )
         } else {
             None
         };

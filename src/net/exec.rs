@@ -9,11 +9,12 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::{OnceLock, mpsc as blocking};
+use std::sync::{LazyLock, OnceLock, mpsc as blocking};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -40,6 +41,8 @@ const LOW_PRIORITY_NICE: libc::c_int = 10;
 /// to wait for that. With a slice of 100 ms, they waited for up to 50 ms.
 #[cfg(target_os = "linux")]
 const LOW_PRIORITY_SLICE: Duration = Duration::from_millis(4);
+/// An idle low-priority thread ends after this time, which returns its memory.
+const LOW_PRIORITY_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 /// The minimum time that throttled work runs before it pauses, because sleeping and waking also take time.
 const MIN_WORK_PERIOD: Duration = Duration::from_micros(500);
@@ -192,10 +195,19 @@ impl Exec {
     /// Runs blocking work outside the runtime's worker threads. A panic in `work` is propagated to the
     /// caller.
     pub async fn blocking<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
+        self.blocking_at(false, work).await
+    }
+
+    /// Runs [`Exec::low_priority`] or [`Exec::blocking`].
+    pub(crate) async fn blocking_at<R: Send + 'static>(
+        &self,
+        is_low_priority: bool,
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> R {
         match self {
             Exec::Threads => {
                 let (job, result) = erased(work);
-                spawn_blocking(job);
+                spawn_blocking(job, is_low_priority);
                 outcome(result.await)
             }
             Exec::Inline { delay, gate } => {
@@ -215,16 +227,27 @@ impl Exec {
         }
     }
 
-    /// Runs long blocking work at low priority, so that client requests get the processors first. The work
-    /// gets a new thread, because a thread that has lowered its priority is not allowed to raise it again. A
-    /// panic in `work` is propagated to the caller.
+    /// Runs blocking work at low priority, so that client requests get the processors first. A panic in `work` is
+    /// propagated to the caller.
     pub async fn low_priority<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
-        let exec = *self;
-        self.on_own_thread(move || {
-            exec.lower_priority();
-            work()
-        })
-        .await
+        self.blocking_at(true, work).await
+    }
+
+    /// The CPU time that the calling thread has used. Always 0 in a simulation.
+    pub(crate) fn thread_time(&self) -> Duration {
+        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        if let Exec::Threads = self {
+            // SAFETY: the call only writes to `time`, which stays 0 if the call fails.
+            unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+        }
+        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    }
+
+    /// Suspends blocking work. Does nothing in a simulation.
+    pub(crate) fn sleep_thread(&self, duration: Duration) {
+        if let Exec::Threads = self {
+            std::thread::sleep(duration);
+        }
     }
 
     /// Like [`Exec::low_priority`], but the work has normal priority until it calls [`Exec::lower_priority`].
@@ -408,14 +431,26 @@ fn outcome<R>(received: Result<std::thread::Result<R>, oneshot::error::RecvError
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Runs a job on the runtime's pool of blocking threads.
-fn spawn_blocking(job: Job) {
-    tokio::task::spawn_blocking(move || {
+/// Runs a job on a pool of blocking threads. Low priority needs a pool of its own, because a thread is not allowed to
+/// raise its priority again.
+fn spawn_blocking(job: Job, is_low_priority: bool) {
+    static LOW_PRIORITY_POOL: LazyLock<Runtime> = LazyLock::new(|| {
+        let mut pool = tokio::runtime::Builder::new_current_thread();
+        pool.thread_name("behind").on_thread_start(lower_thread_priority);
+        pool.thread_keep_alive(LOW_PRIORITY_KEEP_ALIVE)
+            .build()
+            .expect("a runtime without I/O needs no resources")
+    });
+    let job = move || {
         job();
         if let Some(hook) = AFTER_BLOCKING_JOB.get() {
             hook();
         }
-    });
+    };
+    match is_low_priority {
+        true => drop(LOW_PRIORITY_POOL.spawn_blocking(job)),
+        false => drop(tokio::task::spawn_blocking(job)),
+    }
 }
 
 /// Runs a job on a new thread.

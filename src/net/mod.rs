@@ -93,6 +93,7 @@ pub mod fault;
 pub mod planted_bug;
 pub mod containment;
 pub mod exec;
+pub mod scheduler;
 pub mod identity;
 pub mod tls;
 pub mod happy_eyeballs;

@@ -8,7 +8,9 @@
 //! | splits and merges | [`sizing`]; [`shard_size`] and [`log_retention`] have the limits of large shards |
 //! | the tier of idle shards | [`tiering`] |
 //! | which nodes can join or leave | [`formation`] and [`membership`] |
+//! | the CPU time of a node's background work | [`background`] |
 
+pub mod background;
 pub mod ring;
 pub mod assign;
 pub mod voters;

@@ -19,6 +19,7 @@ use nodenomad_model::shard::txn::TxnTable;
 use nodenomad_model::wire;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::scheduler::{Lane, Scheduler, WorkClass};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, RwLockReadGuard};
 
@@ -67,6 +68,8 @@ pub struct StoreOptions {
     pub memory: Arc<MemoryBudget>,
     /// The block cache and the sizes of sorted runs.
     pub runs: RunOptions,
+    /// Divides the CPU time for background work.
+    pub scheduler: Arc<Scheduler>,
     /// Notified when any of the stores applies a split.
     pub splits: Arc<Notify>,
     /// The cluster versions that this program supports, and the highest one known to be in use.
@@ -87,6 +90,7 @@ impl StoreOptions {
         StoreOptions {
             memory,
             runs,
+            scheduler: Arc::default(),
             splits,
             versions,
             feeds,
@@ -269,6 +273,11 @@ impl Store {
         &self.shared.exec
     }
 
+    /// The node's lane for background work of `class`.
+    pub fn lane(&self, class: WorkClass) -> Lane {
+        self.shared.lane(class)
+    }
+
     /// The state that the file holds durably.
     pub fn durable_state(&self) -> DurableState {
         let view = self.shared.view.read();
@@ -384,6 +393,10 @@ impl Store {
 }
 
 impl Shared {
+    pub fn lane(&self, class: WorkClass) -> Lane {
+        self.options.scheduler.lane(self.exec, class)
+    }
+
     /// # Errors
     /// `Closed` if the store is closed, or `Failed` if an earlier write failed.
     pub fn check_usable(&self) -> Result<(), StoreError> {

@@ -1,0 +1,190 @@
+//! Divides the CPU time of a node between requests and the classes of background work.
+//!
+//! Each class is guaranteed a share of the node's capacity, and requests and replication keep the rest. A class may
+//! also use idle time, but it leaves as much time idle as the requests use. Without that headroom, background work would
+//! use up a CPU quota, the kernel would stop the whole node for the rest of each period, and the slowed requests would
+//! seem to need less time.
+//!
+//! For example, a copy gets a third of a node whose requests could use all of it, and 0.8 of a node whose requests use
+//! a tenth. `net::scheduler` enforces the result.
+
+use std::time::Duration;
+
+const COPY_SHARE: f64 = 1.0 / 3.0;
+const MAINTENANCE_SHARE: f64 = 0.1;
+/// The shares without debt.
+const FLUSH_SHARE_MIN: f64 = 0.125;
+const COMPACTION_SHARE_MIN: f64 = 0.05;
+/// A node whose requests use less than this share of its capacity leaves other processes to the kernel.
+const QUIET_SHARE: f64 = 0.05;
+/// For how long a class can save its allowance. Under a quota, this is the kernel's usual period, because a node that
+/// has used up its quota runs only at the start of each period. Otherwise it only covers late timers.
+const QUOTA_BURST_S: f64 = 0.1;
+const BURST_S: f64 = 0.01;
+
+/// A class of background work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WorkClass {
+    /// Flushes of memtables.
+    Flush,
+    /// The compactions that writes make necessary.
+    Compaction,
+    /// All work for new replicas: their flushes, boundary rewrites, sending, receiving and verifying.
+    Copy,
+    /// Scrubs, backups, and the compactions that no write waits for.
+    Maintenance,
+}
+
+/// The recent use of a node's CPU time, in processors.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct CpuUsage {
+    /// The node's quota, or the number of its processors.
+    pub capacity: f64,
+    /// Whether the capacity is a quota.
+    pub is_quota: bool,
+    /// What all threads of the node used.
+    pub used: f64,
+    /// What the node could have used in addition.
+    pub unused: f64,
+}
+
+/// The CPU time that a class may use.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Allowance {
+    /// The rate, in processors.
+    pub processors: f64,
+    /// Whether the rate exceeds the guaranteed share, so that the work can run at low priority.
+    pub is_idle_time: bool,
+    burst_s: f64,
+}
+
+/// A token bucket of CPU time. Work may start while the bucket has no deficit, and is charged afterwards.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CpuBucket {
+    granted_s: f64,
+}
+
+impl WorkClass {
+    /// All classes, in the order of their numeric values.
+    pub const ALL: [WorkClass; 4] =
+        [WorkClass::Flush, WorkClass::Compaction, WorkClass::Copy, WorkClass::Maintenance];
+
+    /// The name in metrics and reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            WorkClass::Flush => "flush",
+            WorkClass::Compaction => "compaction",
+            WorkClass::Copy => "copy",
+            WorkClass::Maintenance => "maintenance",
+        }
+    }
+
+    /// The guaranteed share of the capacity. `debt` is 0 when the work becomes due, and 1 when writes must wait for it.
+    /// The square keeps the share small while a delay is harmless.
+    pub fn share(self, debt: f64) -> f64 {
+        let following_debt = |min: f64| min + (1.0 - min) * debt.clamp(0.0, 1.0).powi(2);
+        match self {
+            WorkClass::Flush => following_debt(FLUSH_SHARE_MIN),
+            WorkClass::Compaction => following_debt(COMPACTION_SHARE_MIN),
+            WorkClass::Copy => COPY_SHARE,
+            WorkClass::Maintenance => MAINTENANCE_SHARE,
+        }
+    }
+}
+
+/// Returns what `class` may use next. `by_class` is the part of `usage.used` that each class used.
+pub fn allowance(class: WorkClass, debt: f64, usage: &CpuUsage, by_class: &[f64; 4]) -> Allowance {
+    let background: f64 = by_class.iter().sum();
+    let requests = (usage.used - background).max(0.0);
+    let left = (usage.capacity - requests - background).max(0.0);
+    let unused = if requests < usage.capacity * QUIET_SHARE { left } else { usage.unused.min(left) };
+    let idle = by_class[class as usize] + unused - requests;
+    let guaranteed = class.share(debt) * usage.capacity;
+    Allowance {
+        processors: guaranteed.max(idle),
+        // If other processes leave nothing unused, a thread of low priority would not get the guaranteed share.
+        is_idle_time: idle > guaranteed && usage.unused > requests,
+        burst_s: if usage.is_quota { QUOTA_BURST_S } else { BURST_S },
+    }
+}
+
+impl CpuBucket {
+    /// Adds the allowance for `elapsed`, and returns how long work must wait. `charged` is the total of all charges.
+    pub fn refill(&mut self, allowance: Allowance, elapsed: Duration, charged: Duration) -> Duration {
+        let Allowance { processors, burst_s, .. } = allowance;
+        let charged_s = charged.as_secs_f64();
+        self.granted_s =
+            (self.granted_s + processors * elapsed.as_secs_f64()).min(charged_s + processors * burst_s);
+        // The result is not a valid duration without a deficit, or if the capacity is unknown.
+        Duration::try_from_secs_f64((charged_s - self.granted_s) / processors).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the shares of requests and of each class after some rounds on a node with a quota. The `busy` classes use
+    /// their whole allowance, and requests get what they want of the rest, but at least the share of one thread.
+    fn steady_shares(wanted: f64, busy: &[WorkClass]) -> (f64, [f64; 4]) {
+        let capacity = 0.2;
+        let mut usage = CpuUsage { capacity, is_quota: true, used: 0.0, unused: capacity };
+        let (mut requests, mut by_class) = (0.0, [0.0; 4]);
+        for _ in 0..8 {
+            let allowed = |class| allowance(class, 0.0, &usage, &by_class).processors;
+            let allowed =
+                WorkClass::ALL.map(|class| if busy.contains(&class) { allowed(class) } else { 0.0 });
+            let total: f64 = allowed.iter().sum();
+            requests = (wanted * capacity).min((capacity - total).max(capacity / (busy.len() + 1) as f64));
+            by_class = allowed.map(|one| one * ((capacity - requests) / total).min(1.0));
+            let used = requests + by_class.iter().sum::<f64>();
+            usage = CpuUsage { used, unused: capacity - used, ..usage };
+        }
+        let rounded = |processors: f64| (processors / capacity * 100.0).round() / 100.0;
+        (rounded(requests), by_class.map(rounded))
+    }
+
+    #[test]
+    fn requests_keep_what_the_shares_leave() {
+        use WorkClass::{Compaction, Copy, Maintenance};
+        assert_eq!(steady_shares(1.0, &[Copy]), (0.67, [0.0, 0.0, 0.33, 0.0]));
+        assert_eq!(steady_shares(1.0, &[Compaction, Copy, Maintenance]), (0.52, [0.0, 0.05, 0.33, 0.1]));
+    }
+
+    #[test]
+    fn any_class_uses_idle_time_but_leaves_headroom() {
+        assert_eq!(steady_shares(0.0, &[WorkClass::Maintenance]), (0.0, [0.0, 0.0, 0.0, 1.0]));
+        assert_eq!(steady_shares(0.1, &[WorkClass::Copy]), (0.1, [0.0, 0.0, 0.8, 0.0]));
+        assert_eq!(steady_shares(0.5, &[WorkClass::Copy]), (0.5, [0.0, 0.0, 0.33, 0.0]));
+    }
+
+    #[test]
+    fn other_processes_slow_only_a_node_that_serves_requests() {
+        let with = |used, unused| {
+            let usage = CpuUsage { capacity: 2.0, is_quota: false, used, unused };
+            let allowance = allowance(WorkClass::Maintenance, 0.0, &usage, &[0.0; 4]);
+            (allowance.processors, allowance.is_idle_time)
+        };
+        assert_eq!(with(0.0, 0.0), (2.0, false));
+        assert_eq!(with(0.5, 0.0), (0.2, false));
+        assert_eq!(with(0.5, 1.5), (1.0, true));
+    }
+
+    #[test]
+    fn shares_of_flushes_and_compactions_follow_the_debt() {
+        for class in [WorkClass::Flush, WorkClass::Compaction] {
+            let shares = [0.0, 0.25, 0.5, 0.75, 1.0, 9.0].map(|debt| class.share(debt));
+            assert!(shares.is_sorted() && shares[1] < 0.2 && shares[4..] == [1.0; 2], "{shares:?}");
+        }
+    }
+
+    #[test]
+    fn bucket_saves_one_burst_and_repays_a_deficit() {
+        let allowance = Allowance { processors: 0.25, is_idle_time: false, burst_s: 1.0 };
+        let (mut bucket, ms) = (CpuBucket::default(), Duration::from_millis);
+        assert_eq!(bucket.refill(allowance, ms(60_000), ms(0)), ms(0));
+        assert_eq!(bucket.refill(allowance, ms(0), ms(750)), ms(2000));
+        assert_eq!(bucket.refill(allowance, ms(2000), ms(750)), ms(0));
+        assert_eq!(bucket.refill(Allowance { processors: 0.0, ..allowance }, ms(0), ms(1000)), ms(0));
+    }
+}

@@ -1,10 +1,9 @@
 //! # The controller: the reconciliation loop that the leader of the meta shard runs for the whole cluster
 //!
 //! Every node has a controller, which is active only while that node leads the meta shard. The controller
-//! works in rounds. Each round reads the cluster metadata and the nodes' status reports, and executes at most
-//! one step for each shard (or all steps of an undo). Every step is conditional on the state that was read,
-//! so the next round, on this node or another, can continue a round that was interrupted at any point.
-//! Between rounds, the controller serves admin requests.
+//! works in rounds. Each round reads the cluster metadata and the nodes' status reports, and decides what to start.
+//! The steps of jobs and the admin requests run concurrently with the rounds. Every write is conditional on the state
+//! that was read, so this node or another can continue work that was interrupted at any point.
 //!
 //! The rules that decide what to do are in [`nodenomad_model`]. Each module here executes one group of those
 //! rules.
@@ -87,8 +86,6 @@ use shards::tiering::UsageTracker;
 
 /// Interval between rounds while there is work to do.
 const ROUND_INTERVAL: Duration = Duration::from_millis(300);
-/// Delay before the next round when a step has a follow-up that is ready. The pause lets admin requests in.
-const FOLLOW_UP_DELAY: Duration = Duration::from_millis(50);
 /// Interval between rounds while the cluster is idle. It equals the interval of the nodes' status reports.
 const IDLE_INTERVAL: Duration = REPORT_INTERVAL;
 
@@ -157,8 +154,16 @@ impl ControllerRound<'_> {
 }
 
 impl Controller {
-    /// Runs rounds until `stop` becomes true.
-    pub async fn run(self: Arc<Controller>, mut stop: watch::Receiver<bool>) {
+    /// Runs rounds and jobs until `stop` becomes true.
+    pub async fn run(self: Arc<Controller>, stop: watch::Receiver<bool>) {
+        tokio::select! {
+            biased;
+            () = self.run_rounds(stop) => {}
+            () = self.run_jobs() => {}
+        }
+    }
+
+    async fn run_rounds(&self, mut stop: watch::Receiver<bool>) {
         let mut wait = ROUND_INTERVAL;
         let mut changes = self.view.watch();
         loop {
@@ -190,13 +195,7 @@ impl Controller {
         let leaders = leaders(&statuses);
         self.repair_nodes(&cluster, &statuses).await?;
         self.repair_map(&cluster, &leaders).await?;
-        let mut liveness = self.reports.liveness(term, &cluster.map, &statuses);
-        liveness.damaged.extend(lost_child_replicas(&cluster.map, &statuses));
-        liveness.damaged.extend(displaced_replicas(&cluster.map, &statuses));
-        let blocked_stops = self.reports.blocked_stops();
-        if !blocked_stops.is_empty() {
-            expedite_repairs(&mut liveness, &cluster.settings);
-        }
+        let liveness = self.round_liveness(term, &cluster, &statuses);
         let round = ControllerRound { term, cluster: &cluster, statuses: &statuses, liveness: &liveness };
         self.set_aside_marked(&round).await;
         self.follow_versions(&round).await;
@@ -205,10 +204,11 @@ impl Controller {
         self.record_usage(&round).await?;
         self.advance_rotation(&round).await;
         Box::pin(self.drive_recoveries(&round)).await?;
-        let has_follow_up = self.drive_jobs(&round, &leaders).await?;
+        self.report_stalled_jobs(&round);
+        self.reports.record_shard_jobs(term, &cluster.map, &self.state.progress.wait_reasons());
         self.finalize_splits(&round).await?;
         let mut facts = self.balance_facts(&round);
-        facts.avoided.extend(blocked_stops);
+        facts.avoided.extend(self.reports.blocked_stops());
         let mut rebalancing = Box::pin(self.balance(&round, &facts)).await?;
         if rebalancing.is_load_known {
             self.balance_leaders(&round, &facts).await;
@@ -221,11 +221,18 @@ impl Controller {
         let rebalancing = (!has_plan && !is_forming).then_some(rebalancing);
         let has_started = self.place_replicas(&round, &facts, rebalancing).await?;
         let is_idle = !has_started && !has_plan && !is_forming && cluster.map.jobs().next().is_none();
-        Ok(match (has_follow_up, is_idle) {
-            (true, _) => FOLLOW_UP_DELAY,
-            (false, true) => IDLE_INTERVAL,
-            (false, false) => ROUND_INTERVAL,
-        })
+        Ok(if is_idle { IDLE_INTERVAL } else { ROUND_INTERVAL })
+    }
+
+    /// Returns the liveness on which rounds and jobs act.
+    fn round_liveness(&self, term: u64, cluster: &ClusterMetadata, statuses: &[Arc<NodeStatus>]) -> Liveness {
+        let mut liveness = self.reports.liveness(term, &cluster.map, statuses);
+        liveness.damaged.extend(lost_child_replicas(&cluster.map, statuses));
+        liveness.damaged.extend(displaced_replicas(&cluster.map, statuses));
+        if !self.reports.blocked_stops().is_empty() {
+            expedite_repairs(&mut liveness, &cluster.settings);
+        }
+        liveness
     }
 
     /// Returns the cluster metadata and the liveness of the nodes. Fails unless this node leads the meta

@@ -1,46 +1,133 @@
-//! Executes jobs: runs the next step of each job, one job at a time.
+//! Executes jobs concurrently, so that a slow step of one job delays neither another job nor the controller's rounds.
 //!
-//! No state is kept between steps, except the progress that is shown to operators ([`super::migration_progress`]), and the
-//! timers that detect stalled jobs.
+//! A shard has one step in progress at most. The jobs that wait are polled together, at the interval of the rounds. A job
+//! also continues when its record changes, or its leader during a cutover. No other state is kept between steps, except
+//! the progress that is shown to operators ([`super::migration_progress`]), and the timers that detect stalled jobs.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 use nodenomad_model::jobs::stall::Sample;
 use nodenomad_model::metadata::system::SystemKey;
-use nodenomad_model::wire::{JobRecord, Membership};
+use nodenomad_model::wire::{JobPhase, JobRecord, Membership};
 use nodenomad_net::wire::{PlacementReply, PlacementStep, Throttle, placement_step};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::meta::controller::{Controller, ControllerRound};
+use crate::meta::controller::{Controller, ControllerRound, ROUND_INTERVAL};
 use crate::meta::metadata::MetaError;
-use crate::meta::reports::leaders::LeaderReport;
+use crate::meta::reports::leaders::leaders;
+use crate::metadata_view::ClusterMetadata;
+
+/// The interval between the steps of a job that expects to proceed at any moment.
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The last step of a shard's job, and the state from which it started.
+struct LastStep {
+    job: JobRecord,
+    leader: Option<NodeId>,
+    /// Whether the job expects to proceed at any moment, or `None` while the step is in progress.
+    is_ready: Option<bool>,
+}
+
+/// A step in progress. It yields its shard, and true if the job expects to proceed at any moment.
+type RunningStep<'a> = BoxFuture<'a, (ShardId, bool)>;
 
 impl Controller {
-    /// Runs the next step of every job. Returns true if a step was done and a follow-up may be ready
-    /// immediately.
-    pub(crate) async fn drive_jobs(
-        &self,
-        round: &ControllerRound<'_>,
-        leaders: &BTreeMap<ShardId, LeaderReport<'_>>,
-    ) -> Result<bool, MetaError> {
-        self.report_stalled_jobs(round);
-        self.reports.record_shard_jobs(round.term, &round.cluster.map, &self.state.progress.wait_reasons());
-        // Merges go first, because client requests may be blocked until a merge ends.
-        let (merges, others): (Vec<_>, Vec<_>) =
-            round.cluster.map.jobs().partition(|job| job.merge.is_some());
-        let mut has_follow_up = false;
-        for job in merges.into_iter().chain(others) {
-            let leader = leaders.get(&ShardId(job.shard)).map(|seen| seen.leader);
-            match self.drive_job(round, job, leader).await {
-                // An admin request changed this job concurrently. The other jobs still run.
-                Err(MetaError::Conflict) => {}
-                done => has_follow_up |= done?,
+    /// Runs the steps of all jobs whenever this node leads the meta shard. Returns if the metadata is no longer followed.
+    pub(crate) async fn run_jobs(&self) {
+        let mut changes = self.view.watch();
+        let mut last_steps: BTreeMap<ShardId, LastStep> = BTreeMap::new();
+        let mut running: FuturesUnordered<RunningStep<'_>> = FuturesUnordered::new();
+        let has_job = |cluster: &Arc<ClusterMetadata>| cluster.map.jobs().next().is_some();
+        let (mut last_term, mut polled_at) = (0, Instant::now());
+        loop {
+            if running.is_empty() && changes.wait_for(has_job).await.is_err() {
+                return;
+            }
+            match self.metadata.leader_term() {
+                Some(term) => {
+                    // A step of an earlier term would reset the state that is kept for this one.
+                    if std::mem::replace(&mut last_term, term) != term {
+                        running.clear();
+                        last_steps.clear();
+                    }
+                    let polls_all = polled_at.elapsed() >= ROUND_INTERVAL;
+                    if polls_all {
+                        polled_at = Instant::now();
+                    }
+                    running.extend(self.start_due_steps(term, polls_all, &mut last_steps));
+                }
+                None if running.is_empty() => sleep(ROUND_INTERVAL - STEP_INTERVAL).await,
+                None => {}
+            }
+            let tick = Instant::now() + STEP_INTERVAL;
+            loop {
+                let (shard, is_ready) = tokio::select! {
+                    biased;
+                    Some(ended) = running.next() => ended,
+                    () = sleep_until(tick) => break,
+                };
+                last_steps.entry(shard).and_modify(|last| last.is_ready = Some(is_ready));
             }
         }
-        Ok(has_follow_up)
     }
 
-    /// Runs the next step of one job. `leader` is the node that leads the job's shard, if known.
+    fn start_due_steps(
+        &self,
+        term: u64,
+        polls_all: bool,
+        last_steps: &mut BTreeMap<ShardId, LastStep>,
+    ) -> Vec<RunningStep<'_>> {
+        let cluster = self.view.current();
+        last_steps.retain(|shard, last| last.is_ready.is_none() || cluster.map.job(*shard).is_some());
+        let is_due = |job: &JobRecord, last: &LastStep| {
+            last.is_ready.is_some_and(|is_ready| is_ready || polls_all || last.job != *job)
+        };
+        let may_be_due = |job: &JobRecord| {
+            job.phase() == JobPhase::JobPromote
+                || last_steps.get(&ShardId(job.shard)).is_none_or(|last| is_due(job, last))
+        };
+        // The rest reads the reports of all replicas in the cluster.
+        if !cluster.map.jobs().any(may_be_due) {
+            return Vec::new();
+        }
+        let statuses = Arc::new(self.reports.statuses(term));
+        let reports = leaders(&statuses);
+        // Computed only if a step is due, and then shared by all steps.
+        let mut liveness = None;
+        let mut steps: Vec<RunningStep<'_>> = Vec::new();
+        for job in cluster.map.jobs() {
+            let shard = ShardId(job.shard);
+            let leader = reports.get(&shard).map(|seen| seen.leader);
+            let has_new_leader = |last: &LastStep| last.is_ready.is_some() && last.leader != leader;
+            if !last_steps.get(&shard).is_none_or(|last| is_due(job, last) || has_new_leader(last)) {
+                continue;
+            }
+            last_steps.insert(shard, LastStep { job: job.clone(), leader, is_ready: None });
+            let compute = || Arc::new(self.round_liveness(term, &cluster, &statuses));
+            let liveness = Arc::clone(liveness.get_or_insert_with(compute));
+            let (job, cluster, statuses) = (job.clone(), cluster.clone(), statuses.clone());
+            steps.push(Box::pin(async move {
+                let round =
+                    ControllerRound { term, cluster: &cluster, statuses: &statuses, liveness: &liveness };
+                let stepped = self.drive_job(&round, &job, leader).await;
+                let is_ready = stepped.unwrap_or_else(|error| {
+                    tracing::debug!(%shard, %error, "a step of a job failed");
+                    matches!(error, MetaError::Conflict)
+                });
+                (shard, is_ready)
+            }));
+        }
+        steps
+    }
+
+    /// Runs the next step of one job. `leader` is the node that leads the job's shard, if known. Returns true if the job
+    /// expects to proceed at any moment.
     async fn drive_job(
         &self,
         round: &ControllerRound<'_>,

@@ -28,10 +28,10 @@ use nodenomad_net::wire::{
 use prost::Message;
 
 use super::stalls;
-use crate::meta::controller::{Controller, ControllerRound};
+use crate::meta::controller::{Controller, ControllerRound, ROUND_INTERVAL};
 use crate::meta::metadata::{MetaError, MetadataBatch};
 
-/// Maximum number of undo steps that run back to back: transfer leadership, change the voters, record the
+/// Maximum number of undo steps that run back to back: change the voters, transfer leadership, record the
 /// change, remove the leftover replica, and finish.
 const UNDO_STEPS_MAX: usize = 6;
 
@@ -40,14 +40,14 @@ const UNDO_STEPS_MAX: usize = 6;
 struct StepResult {
     /// The node that leads the shard, if the step made progress and more steps remain.
     leader: Option<NodeId>,
-    /// True if the next step can run immediately.
+    /// True if the job expects to proceed at any moment.
     immediate: bool,
 }
 
 impl Controller {
     /// Runs one step of a membership change, so that admin requests can act on the job between steps. The
     /// steps of an undo run back to back, because an undo accepts no further requests and an operator is
-    /// waiting for it. Returns true if a step was done and a follow-up may be ready immediately.
+    /// waiting for it. Returns true if the job expects to proceed at any moment.
     pub(crate) async fn drive_membership_change(
         &self,
         round: &ControllerRound<'_>,
@@ -104,16 +104,24 @@ impl Controller {
         });
         self.state.stalls.record(round, job, sample);
         let (Some(leader), Some(reply)) = (leader, reply) else { return Ok(StepResult::default()) };
+        let is_copy_ending = self.state.progress.ends_within(job, ROUND_INTERVAL);
         if let Some(leader_step) = to_leader_step(&step) {
             tracing::debug!(%shard, step = ?leader_step, "placement step");
             // The next status request shows whether the step succeeded.
             let done =
                 self.send_job_step(job, leader, throttle, Some(leader_step), reply.membership.as_ref()).await;
             let members = reply.membership.unwrap_or_default();
-            return Ok(result_after(&step, &members, done.map(|_| leader)));
+            return Ok(result_after(&step, &members, done.map(|_| leader), is_copy_ending));
         }
         match step {
-            Step::Wait(reason) => tracing::debug!(%shard, %reason, "a placement job is waiting"),
+            Step::Wait(reason) => {
+                tracing::debug!(%shard, %reason, "a placement job is waiting");
+                let immediate = match reason {
+                    JobReason::CatchingUp { .. } => is_copy_ending,
+                    _ => matches!(reason, JobReason::Verifying | JobReason::Uncommitted),
+                };
+                return Ok(StepResult { leader: None, immediate });
+            }
             Step::Advance(phase) => {
                 // Update the map in the same write, because a client that sees the move complete reads the
                 // map next to find the shard.
@@ -339,15 +347,20 @@ fn to_leader_step(step: &Step) -> Option<placement_step::Step> {
 
 /// Returns the result of a step that was sent to the shard's leader. `leader` is set if the leader confirmed
 /// the step.
-fn result_after(step: &Step, members: &Membership, leader: Option<NodeId>) -> StepResult {
+fn result_after(
+    step: &Step,
+    members: &Membership,
+    leader: Option<NodeId>,
+    is_copy_ending: bool,
+) -> StepResult {
     match step {
-        // The old leader can no longer respond for the shard, so the target is asked next. If the transfer
-        // failed, the pause gives writes time to proceed.
+        // The old leader can no longer respond for the shard, so an undo asks the successor next. Other jobs
+        // continue as soon as the successor has reported.
         Step::HandOver(heir) => StepResult { leader: node_of(members, *heir), immediate: false },
         // The replica is already a learner and has not responded yet. Its snapshot transfer may take a long
         // time.
         Step::AddLearner(member) if members.members.contains(member) => {
-            StepResult { leader, immediate: false }
+            StepResult { leader, immediate: is_copy_ending }
         }
         _ => StepResult { leader, immediate: leader.is_some() },
     }

@@ -114,6 +114,13 @@ impl ProgressTracker {
         }
     }
 
+    /// Returns true if a migration's copy has begun, and has ended or is expected to end within `limit`.
+    pub fn ends_within(&self, job: &JobRecord, limit: Duration) -> bool {
+        let is_ending =
+            |seen: &MigrationProgress| seen.bytes_done > 0 && Duration::from_millis(seen.left_ms) < limit;
+        !is_transferring(job) || self.0.lock().get(&MigrationId(job.id)).is_some_and(is_ending)
+    }
+
     /// Returns the `index` of the job's first call, so that a cleanup does not chase a growing log.
     pub fn cleanup_index(&self, job: &JobRecord, index: u64) -> u64 {
         *self.0.lock().entry(MigrationId(job.id)).or_default().cleanup_index.get_or_insert(index)

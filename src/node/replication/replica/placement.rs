@@ -26,10 +26,8 @@ use crate::raft::transfers::{Throttle, TransferProgress};
 const MERGE_BATCH_BYTES: usize = 1 << 20;
 /// The timeout of a leadership transfer.
 pub const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-/// When the disks are otherwise idle, an entry is committed and reaches the transfer target within this time.
-const LOW_COMMIT_LATENCY: Duration = Duration::from_millis(30);
-/// How long to wait for such low latency before transferring leadership anyway.
-const LOW_LATENCY_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long a leadership transfer waits for its target to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(600);
 
 impl Replica {
     /// Returns true from the start of a snapshot transfer to replica `to` until that replica has installed it.
@@ -204,7 +202,8 @@ impl Replica {
                 .map(|throttle| Throttle { replica: throttle.replica, bytes_per_s: throttle.bytes_per_s }),
         );
         let seen = step.seen_membership.as_ref();
-        if self.memory.is_active() && Box::pin(self.hand_over_before_leaving(step.step.as_ref())).await {
+        let is_leaving = matches!(step.step, Some(Step::RemoveMember(replica)) if replica == self.id.0);
+        if is_leaving && self.memory.is_active() && Box::pin(self.hand_over_before_leaving()).await {
             return Err(MembershipError::NotLeader { node: self.group.leadership().node });
         }
         match step.step {
@@ -248,7 +247,7 @@ impl Replica {
 
     /// Transfers leadership to another voter. Writes in progress wait for the transfer.
     async fn transfer_leadership(&self, target: ReplicaId) -> Result<(), MembershipError> {
-        let _ = timeout(LOW_LATENCY_TIMEOUT, self.wait_for_low_latency(target)).await;
+        let _ = timeout(CATCH_UP_TIMEOUT, self.wait_until_caught_up(target)).await;
         let timed_out = || MembershipError::Refused(format!("the leadership transfer to {target} timed out"));
         if self.memory.is_active() {
             let transferred = self.memory.hand_over(target, LEADER_TRANSFER_TIMEOUT, true).await;
@@ -263,16 +262,10 @@ impl Replica {
         transferred.then_some(()).ok_or_else(timed_out)
     }
 
-    /// If `step` takes this replica's vote or membership, hands the memory table and the leadership to a voter that
-    /// stays. Otherwise the table would be lost in the election that follows. Returns true if leadership has moved.
-    async fn hand_over_before_leaving(&self, step: Option<&Step>) -> bool {
-        let voters = match step {
-            Some(Step::ChangeVoters(set)) if !set.replicas.contains(&self.id.0) => set.replicas.clone(),
-            Some(Step::RemoveMember(replica)) if *replica == self.id.0 => {
-                self.group.members().membership().voter_ids().collect()
-            }
-            _ => return false,
-        };
+    /// Hands the memory table and the leadership to another voter. Otherwise the table would be lost in the election
+    /// that follows the removal of this replica. Returns true if leadership has moved.
+    async fn hand_over_before_leaving(&self) -> bool {
+        let voters: Vec<u64> = self.group.members().membership().voter_ids().collect();
         for voter in voters.into_iter().filter(|voter| *voter != self.id.0) {
             if self.memory.hand_over(ReplicaId(voter), LEADER_TRANSFER_TIMEOUT, false).await {
                 return true;
@@ -281,25 +274,15 @@ impl Replica {
         false
     }
 
-    /// Waits until an entry is committed and reaches `target` quickly, or until a commit fails.
-    ///
-    /// Writes wait during an election, which takes three syncs in a row: on the target, on another node, and
-    /// for the target's first entry. A copy that has just finished keeps the disks busy for half a second.
-    /// Measured during that time, each sync took 100 ms or more, and writes paused for 292 ms.
-    async fn wait_for_low_latency(&self, target: ReplicaId) {
-        loop {
-            let begin = Instant::now();
-            if self.proposer.reserve(self.clock.now()).await.is_err() {
-                return;
-            }
-            let index = self.applied().borrow().index;
-            let has_it =
-                || self.group.status().matched.get(&target.0).is_some_and(|matched| *matched >= index);
-            self.group.wait_until(has_it).await;
-            if begin.elapsed() < LOW_COMMIT_LATENCY {
-                return;
-            }
+    /// Waits until `target` has a recent entry, because writes would otherwise wait for that during the transfer.
+    async fn wait_until_caught_up(&self, target: ReplicaId) {
+        // An entry wakes the replicas of an idle shard. On a saturated one, it would only wait in the queue.
+        if self.proposer.queue_len() == 0 && self.proposer.reserve(self.clock.now()).await.is_err() {
+            return;
         }
+        let index = self.applied().borrow().index;
+        let has_it = || self.group.status().matched.get(&target.0).is_some_and(|matched| *matched >= index);
+        self.group.wait_until(has_it).await;
     }
 }
 

@@ -31,6 +31,8 @@
 //!   arrive and whenever: guarded by `tests::migrations::migration_is_atomic_under_any_request_or_crash`.
 //! - A migration promotes a replica only after verifying that its data matches: guarded by
 //!   `tests::migrations::diverged_replica_is_not_promoted`.
+//! - If the outgoing replica leads a migration, its replacement leads afterwards: guarded by
+//!   `tests::migrations::replacement_of_the_leader_leads_after_the_cutover_and_after_an_undo`.
 //!
 //! A migration ([`super::migration`]) is a job with three additions: a VERIFY phase between LEARN and
 //! PROMOTE, an undo window in REMOVE during which the source replica is kept, and a direction in its record
@@ -46,11 +48,10 @@
 //! | LEARN: after `AddLearner` | a learner with unknown progress | `AddLearner` again, which only reports the progress |
 //! | LEARN: before or after `Advance` | a learner that has caught up | `Advance`, or continues in PROMOTE |
 //! | VERIFY: before or after `Verify` | whether the leader applied such an entry since the replica joined | `Verify`, or waits for digests |
-//! | PROMOTE: before or after `HandOver` | the current leader | `HandOver` if the outgoing replica still leads |
 //! | PROMOTE: before `ChangeVoters` | the old voters | `ChangeVoters` |
 //! | PROMOTE: the joint entry is not committed | an uncommitted membership | waits until it is committed or lost |
 //! | PROMOTE: between the joint and uniform entries | a joint membership | `ChangeVoters` to its second half |
-//! | PROMOTE: after `ChangeVoters` | the target voters | `Advance` or `Finish` |
+//! | PROMOTE: after `ChangeVoters` | the target voters, and the leader | `HandOver` if a migration's outgoing replica still leads; `Advance` or `Finish` |
 //! | REMOVE: before `RemoveMember` | the replica is a learner | `RemoveMember` |
 //! | REMOVE: after `RemoveMember` | the replica is not a member | `Finish` |
 //! | before `Finish` | all steps are done, but the record still exists | `Finish` |
@@ -311,9 +312,10 @@ impl JobContext<'_> {
 
     fn promote(&self) -> Step {
         if self.voters == self.target {
-            return match self.job.remove {
-                0 if self.swap().is_none() => self.finish(),
-                _ => Step::Advance(JobPhase::JobRemove),
+            return match self.successor() {
+                Some(successor) => Step::HandOver(successor),
+                None if self.job.remove == 0 && self.swap().is_none() => self.finish(),
+                None => Step::Advance(JobPhase::JobRemove),
             };
         }
         let Some(members) = self.target.iter().map(|id| self.member(*id)).collect::<Option<Vec<Member>>>()
@@ -332,17 +334,22 @@ impl JobContext<'_> {
         if members.iter().filter(alive).count() <= members.len() / 2 {
             return Step::Wait(JobReason::NoQuorum);
         }
-        let stays = |member: &&Member| self.voters.contains(&ReplicaId(member.replica)) && alive(member);
-        match members.iter().filter(stays).max_by_key(|member| self.matched(member)) {
-            Some(successor) if self.source_leads() => Step::HandOver(ReplicaId(successor.replica)),
-            _ => Step::ChangeVoters(self.target.clone()),
-        }
+        Step::ChangeVoters(self.target.clone())
     }
 
-    /// Returns whether a migration is about to demote the current leader. Transferring leadership first
-    /// minimizes the disruption.
-    fn source_leads(&self) -> bool {
-        self.job.migration.is_some() && self.observed.leader == self.outgoing()
+    /// Returns the next leader if a migration has demoted the current one, which leads as a learner until then. Its
+    /// replacement is preferred, so that the leader's load moves with the replica, in one election.
+    fn successor(&self) -> Option<ReplicaId> {
+        let migration = self.job.migration.as_ref().filter(|_| self.observed.leader == self.outgoing())?;
+        let is_replacement = |member: &Member| {
+            [migration.source, migration.target].iter().flatten().any(|end| end.replica == member.replica)
+        };
+        let is_usable = |member: &Member| {
+            self.observed.alive.contains(&NodeId(member.node)) && self.failure_reason(*member).is_none()
+        };
+        let voters = self.voters.iter().filter_map(|id| self.member(*id)).filter(is_usable);
+        let best = voters.max_by_key(|member| (is_replacement(member), self.matched(member)))?;
+        Some(ReplicaId(best.replica))
     }
 
     fn matched(&self, member: &Member) -> u64 {

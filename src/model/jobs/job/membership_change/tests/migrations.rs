@@ -214,20 +214,6 @@ fn undo_restores_the_original_voters() {
             if phase == Some(JobPhase::JobRemove) {
                 simulation.submit_action(MigrationAction::Undo);
             }
-            if let Some(job) = simulation.job.as_ref().filter(|job| job.phase() == JobPhase::JobPromote) {
-                let is_undone = job.migration.as_ref().unwrap().direction() == Direction::Undo;
-                let leaves = if is_undone { scenario.add } else { scenario.remove };
-                let leads = simulation.leader.0;
-                let step = next(job, Some(&simulation.observe()));
-                let changes =
-                    matches!(step, Step::ChangeVoters(_)) && simulation.membership.configs.len() == 1;
-                let alone = job.voters.len() == 1;
-                assert!(
-                    !changes || alone || leads != leaves,
-                    "{}: the leader is demoted without a leadership transfer",
-                    scenario.name
-                );
-            }
             simulation.step(None, &mut Vec::new(), n);
         }
         assert!(simulation.job.is_none(), "{}: {:?}", scenario.name, simulation.job);
@@ -235,6 +221,36 @@ fn undo_restores_the_original_voters() {
         assert_eq!(voters, scenario.voters, "{}", scenario.name);
         assert_eq!(simulation.ids().contains(&ReplicaId(scenario.add)), swaps(scenario), "{}", scenario.name);
     }
+}
+
+#[test]
+fn replacement_of_the_leader_leads_after_the_cutover_and_after_an_undo() {
+    for scenario in all_moves() {
+        let mut simulation = Simulation::moving(scenario);
+        let first = simulation.leader.0;
+        for expected in [if first == scenario.remove { scenario.add } else { first }, first] {
+            let before = simulation.leader.0;
+            while simulation.job.as_ref().unwrap().phase() != JobPhase::JobRemove {
+                simulation.step(None, &mut Vec::new(), 0);
+                assert!([before, expected].contains(&simulation.leader.0), "{}: a detour", scenario.name);
+            }
+            assert_eq!(simulation.leader.0, expected, "{}", scenario.name);
+            simulation.submit_action(MigrationAction::Undo);
+        }
+    }
+}
+
+#[test]
+fn demoted_leader_hands_over_to_another_voter_if_its_replacement_has_failed() {
+    let mut job = Simulation::moving(&MOVES[0]).job.unwrap();
+    job.set_phase(JobPhase::JobPromote);
+    let mut observed = Observation { leader: ReplicaId(1), ..observation(&[2, 3, 4], &[1]) };
+    observed.matched.extend([(2, 9), (3, 8), (4, 7)].map(|(id, index)| (ReplicaId(id), index)));
+    assert_eq!(next(&job, Some(&observed)), Step::HandOver(ReplicaId(4)));
+    observed.damaged.insert(ReplicaId(4));
+    assert_eq!(next(&job, Some(&observed)), Step::HandOver(ReplicaId(2)));
+    observed.alive.remove(&NodeId(2));
+    assert_eq!(next(&job, Some(&observed)), Step::HandOver(ReplicaId(3)));
 }
 
 #[test]

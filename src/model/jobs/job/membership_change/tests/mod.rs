@@ -201,8 +201,10 @@ impl Simulation {
                 return;
             }
             Step::HandOver(successor) => {
-                assert!(voters(&self.membership).contains(successor), "{successor} does not vote");
-                self.leader = *successor;
+                // The leader refuses a late request for a replica that an undo has demoted.
+                let votes = voters(&self.membership).contains(successor);
+                assert!(votes || self.log_id() != observed, "{successor} does not vote");
+                self.leader = if votes { *successor } else { self.leader };
                 return;
             }
             _ => None,
@@ -291,9 +293,9 @@ impl Simulation {
     fn advance_time(&mut self) {
         self.now_ms += STEP_MS;
         if let [only] = &self.membership.configs[..]
-            && !only.replicas.contains(&self.leader.0)
+            && !self.ids().contains(&self.leader)
         {
-            // A leader that is no longer a voter steps down.
+            // A leader steps down when it is no longer a member.
             self.leader = ReplicaId(only.replicas[0]);
         }
         for (id, progress) in &mut self.progress {

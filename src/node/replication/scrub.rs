@@ -76,7 +76,8 @@ impl Shards {
             None => {}
             Some(Action::VerifyFiles(position)) => reply = self.verify_files(&replica, position).await,
             Some(Action::RequestDigests(_)) => {
-                let proposed = replica.proposer.propose_command(Kind::Verify(Verify { gently: true })).await;
+                let request = Verify { gently: true, ..Verify::default() };
+                let proposed = replica.proposer.propose_command(Kind::Verify(request)).await;
                 reply.failure = proposed.err().map(|error| error.to_string()).unwrap_or_default();
             }
             Some(Action::Conclude(result)) => match Integrity::try_from(result) {

@@ -13,6 +13,7 @@ use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::{RowKind, Version};
 use nodenomad_model::id::ShardId;
+use nodenomad_model::jobs::job::verify::PARTIAL_DIGESTS_SINCE;
 use nodenomad_model::shard::evaluate::{ApplyError, LockHolder, Rows, ShardState};
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
@@ -54,7 +55,7 @@ enum Effect {
     /// The outcomes of the entry's writes.
     Outcomes(Vec<wire::Outcome>),
     /// The entry requests a digest of the current contents.
-    DigestRequest { throttled: bool },
+    DigestRequest(wire::Verify),
 }
 
 /// The rows as evaluation sees them: unpublished writes on top of the published read view.
@@ -94,10 +95,10 @@ impl Store {
             let log_id = entry.log_id;
             match applier.apply(entry, &mut buffer) {
                 Ok(Effect::Outcomes(outcome)) => outcomes.push(outcome),
-                Ok(Effect::DigestRequest { throttled }) => {
+                Ok(Effect::DigestRequest(request)) => {
                     outcomes.push(Vec::new());
                     buffer.publish(&applier);
-                    shared.start_digest(&applier, log_id, throttled);
+                    shared.start_digest(&applier, log_id, &request);
                 }
                 Err(error) => {
                     // The child of a split may have read its parent's files, which set only the parent's flag.
@@ -139,10 +140,8 @@ impl Applier {
                 if rows.shared.stores_wrong_values(&self.membership) {
                     corrupt_values(&mut entry);
                 }
-                let digest_request = match entry.kind {
-                    Some(wire::entry::Kind::Verify(wire::Verify { gently: throttled })) => {
-                        Some(Effect::DigestRequest { throttled })
-                    }
+                let digest_request = match &entry.kind {
+                    Some(wire::entry::Kind::Verify(request)) => Some(Effect::DigestRequest(request.clone())),
                     _ => None,
                 };
                 if let Some(wire::entry::Kind::TakeOver(take)) = &entry.kind
@@ -161,6 +160,7 @@ impl Applier {
                     rows.shared.permanent_keys.clear();
                 }
                 let versions = &rows.shared.options.versions;
+                let earlier_rows = rows.written.len();
                 let outcomes = self
                     .state
                     .apply_with_versions(versions.supported(), entry, rows)
@@ -170,6 +170,10 @@ impl Applier {
                             let _ = versions.observe(ClusterVersion(*found));
                         }
                     })?;
+                if self.state.version >= PARTIAL_DIGESTS_SINCE {
+                    let written = rows.written[earlier_rows..].iter();
+                    self.state.write_checksum = written.fold(self.state.write_checksum, add_to_checksum);
+                }
                 digest_request.unwrap_or(Effect::Outcomes(outcomes))
             }
             CommittedPayload::Membership(membership) => {
@@ -192,6 +196,20 @@ impl Applier {
         }
         self.membership = membership;
     }
+}
+
+/// Extends a write checksum by one version. The result is stored, so this encoding must not change.
+fn add_to_checksum(checksum: u32, (key, version): &(Key, Version)) -> u32 {
+    let value = version.value.as_deref();
+    let head = [
+        version.stamp.0,
+        version.expires_at.map_or(0, |at| at.0),
+        value.map_or(u64::MAX, |value| value.len() as u64),
+        version.kind as u64,
+    ];
+    let head = head.map(u64::to_le_bytes);
+    let parts = [head.as_flattened(), key.as_bytes(), value.unwrap_or_default()];
+    parts.into_iter().fold(checksum, crc32c::crc32c_append)
 }
 
 /// Planted bug: flips one bit in every value that the entry puts.

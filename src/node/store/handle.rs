@@ -50,17 +50,6 @@ pub const RECEIVED_SUFFIX: &str = ".received";
 /// The limit of open run files, unless the options set another.
 const RUN_DESCRIPTORS: usize = 256;
 
-/// How a migration's digest shares the processors. Its thread cannot regain normal priority, so it starts as `Urgent`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DigestPace {
-    /// Normal priority.
-    Urgent,
-    /// Low priority.
-    Background,
-    /// Low priority and pauses, which leave the processors to other digests.
-    Spare,
-}
-
 /// Memory budgets and other resources that the stores of a node share.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
@@ -155,10 +144,10 @@ pub(super) struct Shared {
     /// Held for reading by each child of a split that still reads this store's files, and by each job that creates
     /// files without the writer lock. Only closing locks it for writing.
     pub borrowers: Arc<tokio::sync::RwLock<()>>,
-    /// The result for the last entry that requested a digest. Lock it after all other locks.
-    pub digest_report: Mutex<DigestReport>,
-    /// How that digest shares the processors, if a migration has requested it.
-    pub digest_pace: Mutex<DigestPace>,
+    /// The result and the scope of the last entry that requested a digest. Lock it after all other locks.
+    pub digest_report: Mutex<(DigestReport, wire::DigestScope)>,
+    /// See [`Store::set_replica`].
+    pub replica: AtomicU64,
     /// The change feed. Lock it after `view`.
     pub feed: Arc<ChangeFeed>,
 }
@@ -240,7 +229,7 @@ impl Store {
             compacting: tokio::sync::Mutex::default(),
             borrowers: Arc::default(),
             digest_report: Mutex::default(),
-            digest_pace: Mutex::new(DigestPace::Urgent),
+            replica: AtomicU64::new(0),
             feed,
         };
         Store { shared: Arc::new(shared) }
@@ -574,6 +563,7 @@ pub(super) fn summary(state: &ShardState) -> ShardState {
         version: state.version,
         txns: TxnTable::default(),
         fence: state.fence,
+        write_checksum: state.write_checksum,
     }
 }
 

@@ -123,7 +123,7 @@ pub use files::scrub::ScrubbedPart;
 pub use files::split_child::{ChildFile, is_incomplete_child, remove_incomplete_child};
 pub use files::transfer::{RunExport, RunImport};
 pub use files::tree_file::is_tree_file;
-pub use handle::{DigestPace, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions};
+pub use handle::{DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions};
 pub use lsm::compaction::DueCompaction;
 pub use lsm::directory::{RUN_SUFFIX, RunLayout, RunOptions};
 pub use lsm::snapshot::RunStats;

@@ -206,6 +206,7 @@ pub fn without_dedup_entries(state: &wire::ShardState) -> wire::ShardState {
         version: state.version,
         transactions: None,
         fence: state.fence,
+        write_checksum: state.write_checksum,
     }
 }
 

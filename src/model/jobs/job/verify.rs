@@ -21,6 +21,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::ReplicaId;
+use crate::version::ClusterVersion;
+
+/// From this version on, a shard keeps a write checksum, and a verification entry can have a narrower scope.
+pub const PARTIAL_DIGESTS_SINCE: ClusterVersion = ClusterVersion(6);
 
 /// A digest of all data in a shard.
 pub type Digest = [u8; 32];
@@ -101,6 +105,9 @@ pub fn compare_digests(
 }
 
 impl DigestReport {
+    /// Stands for a replica whose digest no verdict waits for.
+    pub const LOST: DigestReport = DigestReport { applied_index: u64::MAX, asked_index: 0, digest: None };
+
     fn digest_state(&self, asked_index: u64) -> DigestState {
         match self.digest {
             Some(digest) if self.asked_index == asked_index => DigestState::Ready(digest),

@@ -110,6 +110,9 @@ pub struct ShardState {
     pub txns: TxnTable,
     /// The number of the newest write rules that the shard has seen.
     pub fence: ShardFence,
+    /// A running checksum of the versions that entries have written, for [`crate::jobs::job::verify`]. The store updates
+    /// it, and no rule reads it.
+    pub write_checksum: u32,
 }
 
 /// The child shard of a split that is not finalized yet.
@@ -219,6 +222,7 @@ impl ShardState {
             version: ClusterVersion::FIRST,
             txns: TxnTable::default(),
             fence: ShardFence::default(),
+            write_checksum: 0,
         }
     }
 
@@ -248,6 +252,7 @@ impl ShardState {
             version: ClusterVersion::from_wire(stored.version),
             txns: TxnTable::from_wire(stored.transactions)?,
             fence: ShardFence::from_wire(stored.fence),
+            write_checksum: stored.write_checksum,
         })
     }
 
@@ -280,6 +285,7 @@ impl ShardState {
             version: self.version.to_wire(),
             transactions: self.txns.to_wire(),
             fence: self.fence.to_wire(),
+            write_checksum: self.write_checksum,
         }
     }
 

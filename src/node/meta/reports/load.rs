@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::schedule::balance::split_points::{Obstacle, QUANTILES, SplitPoint};
-use nodenomad_model::schedule::balance::work::{BUSY, Processors, Work};
+use nodenomad_model::schedule::balance::work::{Processors, Work};
 use nodenomad_model::schedule::balance::{Facts, NodeFacts, Note, ShardFacts};
 use nodenomad_net::wire::{BalanceNote, LoadReport, ShardWork, SplitObstacle};
 use tokio::time::Instant;
@@ -36,11 +36,6 @@ impl NodeReports {
             sources.shards.heartbeat().distances.set_utilization(processors.used / processors.capacity);
         }
         *self.own.load.lock() = report;
-    }
-
-    /// Returns true if this node itself uses nearly all of its quota or its machine.
-    pub fn is_saturated(&self) -> bool {
-        self.own.load.lock().processors.is_some_and(|it| f64::from(it.used / it.capacity) >= BUSY)
     }
 
     /// Records the load of a node whose report has just been recorded.

@@ -63,6 +63,7 @@ impl Replica {
         let (epoch, birth) = (state.epoch, state.split_child_id());
         let taking = state.taking.as_deref();
         let stats = self.store.stats();
+        let (asked_index, asked_scope) = self.store.digest_request();
         let group = self.group.status();
         let progress = |(replica, matched_index): (&u64, &u64)| wire::Progress {
             replica: *replica,
@@ -92,7 +93,9 @@ impl Replica {
             epoch,
             failure,
             leader: self.id.0,
-            asked_index: self.store.digest_report().asked_index,
+            term: group.leadership.term,
+            asked_index,
+            asked_scope: asked_scope.into(),
             write_pause_us: self.write_pause.longest_us(),
             sent: self.transfers.progress().into_iter().map(sent).collect(),
             birth,
@@ -184,6 +187,10 @@ impl Replica {
         self.proposer.propose_command(kind).await.map_err(refused)
     }
 
+    async fn request_digests(&self, request: Verify) -> Result<(), MembershipError> {
+        self.propose_command(Kind::Verify(Verify { gently: self.transfers.is_throttled(), ..request })).await
+    }
+
     /// Returns a boundary that divides the recent requests roughly in half, if there is one.
     fn load_split_point(&self) -> Option<Key> {
         // A split would lose half the keys of a memory shard.
@@ -215,9 +222,12 @@ impl Replica {
                 self.change_voters(&set.replicas, seen).await
             }
             Some(Step::RemoveMember(replica)) => self.group.remove_learner(replica, seen).await,
-            Some(Step::Verify(_)) => {
-                self.propose_command(Kind::Verify(Verify { gently: self.transfers.is_throttled() })).await
+            Some(Step::Verify(_)) => self.request_digests(Verify::default()).await,
+            // A late request of an earlier migration could skip a part of this one's check.
+            Some(Step::VerifyPart(_)) if self.group.status().membership.log_id.as_ref() != seen => {
+                Err(MembershipError::Changed)
             }
+            Some(Step::VerifyPart(request)) => self.request_digests(request).await,
             Some(Step::Split(split)) => {
                 self.propose_command(Kind::Split(self.with_local_leader(split))).await
             }

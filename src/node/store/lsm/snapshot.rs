@@ -159,11 +159,6 @@ impl RunSnapshot {
         samples.into_iter().collect()
     }
 
-    /// Whether both are clones of one snapshot.
-    pub fn is_same(&self, other: &RunSnapshot) -> bool {
-        Arc::ptr_eq(&self.contents, &other.contents)
-    }
-
     pub fn header(&self) -> &FileHeader {
         &self.contents.header
     }

@@ -9,16 +9,20 @@
 //! newest first, followed by the version at the watermark.
 //!
 //! A log entry can request a digest from all replicas, so that they hash the same log position
-//! ([`Store::digest_report`]).
+//! ([`Store::digest_report`]). It can also ask only some replicas, or only for the replicated state, which then includes
+//! the write checksum.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::feed::version_bytes;
 use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::id::ReplicaId;
 use nodenomad_model::jobs::job::verify::DigestReport;
-use nodenomad_model::wire;
+use nodenomad_model::wire::{self, DigestScope};
 use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::scheduler::{Pace, WorkClass};
 use nodenomad_runs::LazyVersion;
 use prost::Message;
 
@@ -26,7 +30,7 @@ use super::store_snapshot::StoreSnapshot;
 use super::version_cursor::VersionCursor;
 use crate::engine::EngineError;
 use crate::error::StoreError;
-use crate::handle::{Applier, DigestPace, Shared, Store};
+use crate::handle::{Applier, Shared, Store};
 use crate::record::{self, VersionHeader};
 
 /// Bytes of the versions of one key that a digest holds in memory while it counts them.
@@ -63,83 +67,73 @@ impl Store {
     /// Returns this replica's result for the last log entry that requested a digest.
     pub fn digest_report(&self) -> DigestReport {
         // Read in this order, so that the reported applied index is never below the index of the request.
-        let report = *self.shared.digest_report.lock();
+        let (report, _) = *self.shared.digest_report.lock();
         let applied_index = self.shared.view.read().applied.map_or(0, |applied| applied.index);
         DigestReport { applied_index, ..report }
     }
 
-    /// Sets the pace of the migration's digest in progress.
-    pub fn set_digest_pace(&self, pace: DigestPace) {
-        *self.shared.digest_pace.lock() = pace;
+    /// Returns the index and the scope of that entry.
+    pub fn digest_request(&self) -> (u64, DigestScope) {
+        let (report, scope) = *self.shared.digest_report.lock();
+        (report.asked_index, scope)
+    }
+
+    /// Sets the ID by which a log entry includes this replica in a sample.
+    pub fn set_replica(&self, replica: ReplicaId) {
+        self.shared.replica.store(replica.0, Ordering::Relaxed);
     }
 }
 
 impl Shared {
-    /// Starts computing the digest of the visible state for the log entry `request`. It runs in the
-    /// background on a snapshot, so later entries do not affect it.
-    pub(crate) fn start_digest(self: &Arc<Shared>, applier: &Applier, request: wire::LogId, throttled: bool) {
-        *self.digest_report.lock() = DigestReport { asked_index: request.index, ..DigestReport::default() };
-        *self.digest_pace.lock() = DigestPace::Urgent;
-        let (snapshot, shared) = (self.snapshot(applier, request), self.clone());
+    /// Starts computing the digest of the visible state for the log entry `at`. It runs in the background on a snapshot,
+    /// so later entries do not affect it. A newer request cancels it.
+    pub(crate) fn start_digest(
+        self: &Arc<Shared>,
+        applier: &Applier,
+        at: wire::LogId,
+        request: &wire::Verify,
+    ) {
+        let (scope, is_gentle) = (request.scope(), request.gently);
+        if scope == DigestScope::Sample && !request.replicas.contains(&self.replica.load(Ordering::Relaxed)) {
+            *self.digest_report.lock() = Default::default();
+            return;
+        }
+        *self.digest_report.lock() =
+            (DigestReport { asked_index: at.index, ..DigestReport::default() }, scope);
+        let (snapshot, shared) = (self.snapshot(applier, at), self.clone());
         let voters = applier.membership.configs.clone();
-        self.exec.spawn(async move {
-            let make = {
-                let shared = shared.clone();
-                move || {
-                    let throttle = match throttled {
-                        true => shared.throttle_for(&snapshot),
-                        false => shared.until_cutover(request.index, voters),
-                    };
-                    snapshot.digest(Some(throttle))
-                }
+        let compute = move |pace: &mut Pace| {
+            let throttle = || {
+                pace.step();
+                // A cutover waits only for a majority, so the busiest voter is often still hashing.
+                let is_needed = is_gentle || shared.view.read().membership.configs == voters;
+                is_needed && shared.digest_report.lock().0.asked_index == at.index
             };
-            let digest = match throttled {
-                true => shared.exec.low_priority(make).await,
-                false => shared.exec.on_own_thread(make).await,
+            let digest = match scope {
+                DigestScope::State => Ok(blake3::hash(&snapshot.state.encode_to_vec()).into()),
+                _ => snapshot.digest(Some(Box::new(throttle))).map(|computed| computed.digest),
             };
-            let mut report = shared.digest_report.lock();
-            match digest.map_err(|error| shared.classify_error(error)) {
-                _ if report.asked_index != request.index => {} // a newer request superseded this one
-                Ok(computed) => report.digest = Some(computed.digest),
+            let digest = digest.map_err(|error| shared.classify_error(error));
+            let (report, _) = &mut *shared.digest_report.lock();
+            match digest {
+                _ if report.asked_index != at.index => {} // a newer request superseded this one
+                Ok(digest) => report.digest = Some(digest),
                 // Clear the request, because it will never get a result.
                 Err(_) => *report = DigestReport::default(),
             }
-        });
-    }
-
-    /// Returns a throttle for a scan of `snapshot`. It stops pausing once the file has been written again,
-    /// because from then on holding the snapshot costs disk space and memory.
-    fn throttle_for<'a>(&'a self, snapshot: &'a StoreSnapshot) -> Throttle<'a> {
-        let mut pacer = self.exec.duty_cycle();
-        Box::new(move || {
-            if snapshot.uses_file_snapshot(&self.view.read().snapshot) {
-                pacer.pause();
-            }
-            true
-        })
-    }
-
-    /// Returns a throttle that cancels a migration's digest once the voters change or a newer request supersedes the
-    /// entry at `index`. The cutover waits only for a majority, so the busiest voter is often still hashing.
-    fn until_cutover(&self, index: u64, voters: Vec<wire::VoterSet>) -> Throttle<'_> {
-        let mut pacer = self.exec.duty_cycle();
-        let mut is_lowered = false;
-        Box::new(move || {
-            let pace = *self.digest_pace.lock();
-            if pace != DigestPace::Urgent && !std::mem::replace(&mut is_lowered, true) {
-                self.exec.lower_priority();
-            }
-            if pace == DigestPace::Spare {
-                pacer.pause();
-            }
-            let has_same_voters = self.view.read().membership.configs == voters;
-            has_same_voters && self.digest_report.lock().asked_index == index
-        })
+        };
+        let lane = self.lane(if is_gentle { WorkClass::Maintenance } else { WorkClass::Copy });
+        self.exec.spawn(async move { lane.run(compute).await });
     }
 }
 
 impl StoreSnapshot {
-    fn digest(&self, throttle: Option<Throttle<'_>>) -> Result<Digest, EngineError> {
+    fn digest(mut self, throttle: Option<Throttle<'_>>) -> Result<Digest, EngineError> {
+        // A write checksum would still differ after the wrong version has been discarded.
+        self.state.write_checksum = 0;
+        if let Some(child) = self.state.birth.as_mut().and_then(|birth| birth.child.as_mut()) {
+            child.write_checksum = 0;
+        }
         let mut content = BufferedHasher { throttle, ..BufferedHasher::default() };
         content.add(|to| to.extend(self.state.encode_to_vec()));
         let watermark = Timestamp(self.state.watermark);

@@ -51,11 +51,6 @@ impl StoreSnapshot {
         StoreSnapshot { applied, state, range: None, memory: Vec::new(), file }
     }
 
-    /// Returns true if `file` is the file snapshot that this snapshot reads from.
-    pub fn uses_file_snapshot(&self, file: &RunSnapshot) -> bool {
-        self.file.is_same(file)
-    }
-
     /// The versions in `range` that a read at or above `watermark` can see.
     pub fn cursor(&self, range: &KeyRange, watermark: Timestamp) -> Result<VersionCursor<'_>, EngineError> {
         self.cursor_over(Some(self.file.versions_lazy(range, None)), range, watermark)

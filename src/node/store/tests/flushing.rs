@@ -112,21 +112,6 @@ async fn stores_share_one_budget() {
 }
 
 #[tokio::test]
-async fn snapshot_detects_a_later_flush() {
-    let store = open(&RamDisk::default(), "s");
-    let mut log = Log::new();
-    log.write(vec![put("a", "1", 0)]);
-    log.replay(&store);
-    let snapshot = store.snapshot().unwrap();
-    let is_current = || snapshot.uses_file_snapshot(&store.shared.view.read().snapshot);
-    log.write(vec![put("a", "2", 0)]);
-    log.replay(&store);
-    assert!(is_current());
-    flush(&store).await.unwrap();
-    assert!(!is_current());
-}
-
-#[tokio::test]
 async fn garbage_collection_uses_the_watermark_in_the_file() {
     let disk = RamDisk::default();
     let store = open(&disk, "s");

@@ -203,13 +203,60 @@ fn cutover_cancels_the_digest_of_a_migration_but_not_of_a_scrub() {
             let store = open(&RamDisk::default(), "s");
             let mut log = Log::new();
             engines::put_rows(&mut log, 0..80, "0123456789");
-            log.entry(wire::entry::Kind::Verify(wire::Verify { gently }));
+            log.entry(wire::entry::Kind::Verify(wire::Verify { gently, ..Default::default() }));
             log.members(&[1, 2, last_voter]);
             log.replay(&store);
             tokio::time::sleep(std::time::Duration::from_secs(60)).await; // simulated time
             let report = store.digest_report();
             assert_eq!((report.asked_index > 0, report.digest.is_some()), (is_computed, is_computed));
             assert!(store.digest().await.is_ok(), "the store stays usable");
+        }
+    });
+}
+
+#[test]
+fn state_digest_covers_earlier_writes_and_reads_no_rows() {
+    simulate(small_layout(), async {
+        // The replicas differ only in a value, and in whether they have restarted from their files.
+        let digest_of = async |value: &str, restarts: bool| {
+            let disk = RamDisk::default();
+            let (mut store, mut log) = (open(&disk, "s"), Log::new());
+            engines::put_rows(&mut log, 0..40, value);
+            log.replay(&store);
+            if restarts {
+                flush(&store).await.unwrap();
+                store.close().await;
+                store = open(&disk, "s");
+            }
+            engines::put_rows(&mut log, 40..80, "later");
+            log.replay(&store);
+            disk.take_read_bytes();
+            let scope = wire::DigestScope::State.into();
+            log.entry(wire::entry::Kind::Verify(wire::Verify { scope, ..Default::default() }));
+            log.replay(&store);
+            tokio::time::sleep(std::time::Duration::from_secs(60)).await; // simulated time
+            assert_eq!(disk.take_read_bytes(), 0);
+            store.digest_report().digest.unwrap()
+        };
+        let right = digest_of("right", false).await;
+        assert_eq!(digest_of("right", true).await, right);
+        assert_ne!(digest_of("wrong", true).await, right);
+    });
+}
+
+#[test]
+fn only_the_replicas_of_a_sample_compute_a_digest() {
+    simulate(small_layout(), async {
+        for replica in 1..=3 {
+            let (store, mut log) = (open(&RamDisk::default(), "s"), Log::new());
+            store.set_replica(nodenomad_model::id::ReplicaId(replica));
+            engines::put_rows(&mut log, 0..10, "value");
+            let scope = wire::DigestScope::Sample.into();
+            log.entry(wire::entry::Kind::Verify(wire::Verify { gently: false, scope, replicas: vec![1, 3] }));
+            log.replay(&store);
+            tokio::time::sleep(std::time::Duration::from_secs(60)).await; // simulated time
+            let expected = (replica != 2).then_some(store.digest().await.unwrap().digest);
+            assert_eq!(store.digest_report().digest, expected, "{replica}");
         }
     });
 }

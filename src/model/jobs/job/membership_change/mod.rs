@@ -47,7 +47,7 @@
 //! | LEARN: before `AddLearner` | the replica is not a member | `AddLearner` |
 //! | LEARN: after `AddLearner` | a learner with unknown progress | `AddLearner` again, which only reports the progress |
 //! | LEARN: before or after `Advance` | a learner that has caught up | `Advance`, or continues in PROMOTE |
-//! | VERIFY: before or after `Verify` | whether the leader applied such an entry since the replica joined | `Verify`, or waits for digests |
+//! | LEARN, VERIFY: before or after `Verify` | the last such entry that the leader applied since the replica joined | `Verify`, or waits for digests |
 //! | PROMOTE: before `ChangeVoters` | the old voters | `ChangeVoters` |
 //! | PROMOTE: the joint entry is not committed | an uncommitted membership | waits until it is committed or lost |
 //! | PROMOTE: between the joint and uniform entries | a joint membership | `ChangeVoters` to its second half |
@@ -64,16 +64,21 @@
 //! their other writes. This module performs no I/O, never waits, and does not know why a job was created (see
 //! `placement`).
 
+mod verification;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::JobReason;
 use super::shard_record::{ids, joint, replicas, voters};
-use super::verify::{self, DigestReport, Verdict};
+use super::verify::DigestReport;
 use crate::id::{NodeId, ReplicaId};
 use crate::schedule::placement::{has_final_voters, is_voter_count};
 use crate::wire::{
-    Direction, JobPhase, JobRecord, Member, Membership, Migration, ReplicaRecord, ReplicaRole,
+    DigestScope, Direction, JobPhase, JobRecord, Member, Membership, Migration, MigrationCheck,
+    ReplicaRecord, ReplicaRole, Verify,
 };
+
+pub use verification::current_check;
 
 /// A learner counts as caught up when it is at most this many log entries behind.
 pub const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -104,9 +109,15 @@ pub struct Observation {
     pub retired: BTreeSet<ReplicaId>,
     /// The leader of the shard.
     pub leader: ReplicaId,
+    /// Its term.
+    pub term: u64,
     /// The index of the last verification entry that the leader applied, or 0 if it has applied none since it
     /// started.
     pub asked_index: u64,
+    /// The scope of that entry.
+    pub asked_scope: DigestScope,
+    /// The cheapest check that the cluster's version and settings allow.
+    pub cheapest_check: MigrationCheck,
     /// Each replica's report on verification entries.
     pub words: BTreeMap<ReplicaId, DigestReport>,
     /// The current Unix time in milliseconds.
@@ -124,8 +135,8 @@ pub enum Step {
     ChangeVoters(BTreeSet<ReplicaId>),
     /// Ask the shard's leader to remove this learner.
     RemoveMember(ReplicaId),
-    /// Ask the shard's leader to have all replicas compute a digest at the same log entry.
-    Verify,
+    /// Ask the shard's leader to propose this verification entry.
+    Verify(Verify),
     /// Ask the shard's leader to transfer leadership to this voter.
     HandOver(ReplicaId),
     /// Do nothing now, and check again later.
@@ -278,6 +289,9 @@ impl JobContext<'_> {
         if is_outrun && self.job.migration.is_some() {
             return self.end_early(JobReason::Outrun(ReplicaId(add.replica)));
         }
+        if let Some(step) = self.member(ReplicaId(add.replica)).and_then(|_| self.sample_step()) {
+            return step;
+        }
         let next = match self.job.migration {
             Some(_) => JobPhase::JobVerify,
             None => JobPhase::JobPromote,
@@ -291,23 +305,7 @@ impl JobContext<'_> {
         if let Some(reason) = self.failure_reason(member) {
             return self.end_early(reason);
         }
-        if let Some(step) = self.catch_up_step(member) {
-            return step;
-        }
-        let joined_index = self.observed.membership.log_id.map_or(0, |log_id| log_id.index);
-        match verify::compare_digests(
-            self.observed.asked_index,
-            joined_index,
-            &self.voters,
-            id,
-            &self.observed.words,
-        ) {
-            Verdict::Same => Step::Advance(JobPhase::JobPromote),
-            Verdict::Differs => self.end_early(JobReason::Differs(id)),
-            Verdict::Split => self.end_early(JobReason::Split),
-            Verdict::Wait => Step::Wait(JobReason::Verifying),
-            Verdict::Ask => Step::Verify,
-        }
+        self.catch_up_step(member).unwrap_or_else(|| self.verification_step(id))
     }
 
     fn promote(&self) -> Step {
@@ -344,10 +342,8 @@ impl JobContext<'_> {
         let is_replacement = |member: &Member| {
             [migration.source, migration.target].iter().flatten().any(|end| end.replica == member.replica)
         };
-        let is_usable = |member: &Member| {
-            self.observed.alive.contains(&NodeId(member.node)) && self.failure_reason(*member).is_none()
-        };
-        let voters = self.voters.iter().filter_map(|id| self.member(*id)).filter(is_usable);
+        let voters =
+            self.voters.iter().filter_map(|id| self.member(*id)).filter(|member| self.is_usable(member));
         let best = voters.max_by_key(|member| (is_replacement(member), self.matched(member)))?;
         Some(ReplicaId(best.replica))
     }

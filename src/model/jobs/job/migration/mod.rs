@@ -8,7 +8,7 @@
 //! |---|---|---|---|
 //! | prepare | LEARN, not yet a member | [`begin`] has validated the request and an id is reserved; the target node opens the replica | cancel: nothing has changed |
 //! | transfer | LEARN | the target is a learner, and receives the shard's file and then the log | cancel: the target is removed |
-//! | verify | VERIFY | all replicas compute a digest at one log entry; the target's must match the majority's | cancel: the target is removed |
+//! | verify | VERIFY | the replicas compare digests at one log entry; the target must match a majority | cancel: the target is removed |
 //! | update | PROMOTE | the voters change in one joint step: the cutover. A leading source then hands over to the target | cancel, until the joint entry is in a log |
 //! | cleanup | REMOVE | the source remains a learner for the undo window, and is then removed | undo: the voters change back without copying |
 //!

@@ -15,13 +15,16 @@ use futures_util::future::join_all;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
 use nodenomad_model::jobs::job::membership_change::{self, Observation, Step};
-use nodenomad_model::jobs::job::verify::DigestReport;
+use nodenomad_model::jobs::job::verify::{DigestReport, PARTIAL_DIGESTS_SINCE};
 use nodenomad_model::jobs::job::{JobReason, migration, shard_record};
 use nodenomad_model::jobs::stall::Sample;
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::schedule::fitness::LAG_MAX;
 use nodenomad_model::schedule::placement::Policy;
-use nodenomad_model::wire::{Direction, JobPhase, JobRecord, Membership, Migration, ReplicaRecord, VoterSet};
+use nodenomad_model::wire::{
+    DigestScope, Direction, JobPhase, JobRecord, Membership, Migration, MigrationCheck, ReplicaRecord,
+    VoterSet,
+};
 use nodenomad_net::wire::{
     NodeStatus, PlacementReply, PlacementStep, ReplicaStatus, Throttle, placement_step,
 };
@@ -130,7 +133,7 @@ impl Controller {
                     .metadata
                     .repair_shard_record(shard, &members, reply.epoch, None)?
                     .unwrap_or_default();
-                let record = self.in_phase(job, phase).encode_to_vec();
+                let record = self.in_phase(job, phase, observation.as_ref()).encode_to_vec();
                 self.metadata.commit(change.put(&SystemKey::Job(shard), record, Some(stamp))).await?;
                 tracing::debug!(%shard, job = job.id, ?phase, "placement job");
                 return Ok(StepResult { leader: Some(leader), immediate: true });
@@ -198,10 +201,15 @@ impl Controller {
         unclean.map_or(step, |(node, _)| Step::Wait(JobReason::Trimming(node)))
     }
 
-    /// Returns the job's record in its next phase. If this is a migration's cutover, the record also gets the
-    /// migration's statistics.
-    fn in_phase(&self, job: &JobRecord, phase: JobPhase) -> JobRecord {
+    /// Returns the job's record in its next phase. A migration's record also gets its check after the verify stage, and its
+    /// statistics at the cutover.
+    fn in_phase(&self, job: &JobRecord, phase: JobPhase, observed: Option<&Observation>) -> JobRecord {
         let mut record = JobRecord { phase: phase.into(), ..job.clone() };
+        if let (JobPhase::JobVerify, Some(migration), Some(observed)) =
+            (job.phase(), &mut record.migration, observed)
+        {
+            migration.set_check(membership_change::current_check(job, observed));
+        }
         let cut_over = |of: &&mut Migration| phase == JobPhase::JobRemove && of.cut_over_at_ms == 0;
         if let Some(migration) = record.migration.as_mut().filter(cut_over) {
             let progress = self.state.progress.get(MigrationId(job.id)).unwrap_or_default();
@@ -259,7 +267,15 @@ impl Controller {
             outrun: reply.outrun.iter().copied().map(ReplicaId).collect(),
             retired: self.retired(job, &membership)?,
             leader: ReplicaId(reply.leader),
+            term: reply.term,
             asked_index: reply.asked_index,
+            asked_scope: reply.asked_scope(),
+            cheapest_check: match round.cluster.settings.scrub_interval_ms {
+                _ if round.cluster.map.cluster_version() < PARTIAL_DIGESTS_SINCE => MigrationCheck::Full,
+                // No scrub would compare the rows later.
+                0 => MigrationCheck::Majority,
+                _ => MigrationCheck::Files,
+            },
             words: digest_reports(round.statuses, ShardId(job.shard)),
             now_ms: self.clock.wall_ms(),
             membership,
@@ -339,7 +355,8 @@ fn to_leader_step(step: &Step) -> Option<placement_step::Step> {
             Some(WireStep::ChangeVoters(VoterSet { replicas }))
         }
         Step::RemoveMember(replica) => Some(WireStep::RemoveMember(replica.0)),
-        Step::Verify => Some(WireStep::Verify(true)),
+        Step::Verify(request) if request.scope() == DigestScope::Full => Some(WireStep::Verify(true)),
+        Step::Verify(request) => Some(WireStep::VerifyPart(request.clone())),
         Step::HandOver(heir) => Some(WireStep::HandOver(heir.0)),
         Step::Wait(_) | Step::Advance(_) | Step::Back(_) | Step::Finish { .. } | Step::Abandon { .. } => None,
     }

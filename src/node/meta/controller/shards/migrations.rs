@@ -15,7 +15,7 @@ use nodenomad_model::metadata::map::{NodeState, ShardMap};
 use nodenomad_model::metadata::system::{Counter, Listing, SystemKey};
 use nodenomad_model::reports::state::MigrationState;
 use nodenomad_model::wire::{
-    Direction, JobPhase, JobRecord, Migration, MigrationEnd, MigrationRecord, ReplicaRecord,
+    Direction, JobPhase, JobRecord, Migration, MigrationCheck, MigrationEnd, MigrationRecord, ReplicaRecord,
 };
 use nodenomad_net::wire::{self, AdminReply, MigrationBegin, MigrationRequestKind, MigrationStatus};
 use prost::Message;
@@ -226,7 +226,7 @@ impl Controller {
             p99_before_us: migration.p99_before_us.max(progress.p99_before_us),
             p99_during_us: if is_cut_over { migration.p99_during_us } else { progress.p99_during_us },
             p99_after_us: progress.p99_after_us,
-            ..base_status(job.id, job.shard, &migration)
+            ..base_status(job.id, job.shard, job.phase(), &migration)
         }
     }
 }
@@ -261,8 +261,15 @@ fn status_reply(status: MigrationStatus) -> AdminReply {
     AdminReply { migrations: vec![status], ..AdminReply::default() }
 }
 
-fn base_status(id: u64, shard: u64, migration: &Migration) -> MigrationStatus {
+fn base_status(id: u64, shard: u64, phase: JobPhase, migration: &Migration) -> MigrationStatus {
+    let check = match migration.check() {
+        _ if Stage::of(phase, true) <= Stage::Verify => "",
+        MigrationCheck::Files => "files",
+        MigrationCheck::Majority => "majority",
+        MigrationCheck::Full => "full",
+    };
     MigrationStatus {
+        check: check.to_owned(),
         id,
         shard,
         source_node: migration.source.as_ref().map_or(0, |source| source.node),
@@ -319,7 +326,7 @@ pub(crate) fn ended_status(record: &MigrationRecord) -> MigrationStatus {
         reason,
         started_at_ms: record.started_at_ms,
         ended_at_ms: record.ended_at_ms,
-        ..base_status(record.id, record.shard, &migration)
+        ..base_status(record.id, record.shard, record.phase(), &migration)
     }
 }
 

@@ -109,6 +109,7 @@ impl CoreParts {
     ) -> CoreParts {
         let (applied, heartbeat_ms) = (Mutex::new(Some(applied)), AtomicU64::new(0));
         let (waiting, apply_lock) = Default::default();
+        network.store.set_replica(replica);
         CoreParts { replica, network, log, applied, exec, heartbeat_ms, waiting, apply_lock }
     }
 

@@ -269,6 +269,70 @@ fn diverged_replica_is_not_promoted() {
     }
 }
 
+/// Runs a migration through its verify stage, and calls `prepare` before each step. Returns the verification entries and
+/// the result.
+fn verify_move(scenario: &Scenario, prepare: impl Fn(&mut Simulation)) -> String {
+    let mut simulation = Simulation::moving(scenario);
+    for n in 0..STEPS_MAX {
+        prepare(&mut simulation);
+        let (job, observed) = (simulation.job.clone().unwrap(), simulation.observe());
+        let result = match next(&job, Some(&observed)) {
+            Step::Advance(JobPhase::JobPromote) => format!("passed {:?}", current_check(&job, &observed)),
+            Step::Back(reason) => {
+                format!("{reason:?}").chars().take_while(char::is_ascii_alphabetic).collect()
+            }
+            Step::Verify(request) if request.scope() == DigestScope::Sample => {
+                assert_eq!(job.phase(), JobPhase::JobLearn, "the sample is hashed while the files travel");
+                String::new()
+            }
+            _ => String::new(),
+        };
+        if !result.is_empty() {
+            let name = |request: &Verify| match request.scope() {
+                DigestScope::Sample => format!("{:?}", request.replicas),
+                scope => format!("{scope:?}"),
+            };
+            return simulation.requests.iter().map(name).chain([result]).collect::<Vec<_>>().join(" ");
+        }
+        simulation.step(None, &mut Vec::new(), n);
+    }
+    panic!("{}: verification does not end after {:?}", scenario.name, simulation.requests);
+}
+
+#[test]
+fn verification_reads_as_few_rows_as_possible() {
+    // Replica 1 leads and replica 4 is new. These moves remove the replicas 1 and 2.
+    let (leader, follower) = (&MOVES[0], &MOVES[4]);
+    let five = Scenario { voters: &[1, 2, 3, 5, 6], target: &[1, 3, 4, 5, 6], ..*follower };
+    let replicas = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>();
+    let manual = |it: &mut Simulation| it.job.as_mut().unwrap().reason = "move".to_owned();
+    assert_eq!(verify_move(leader, |_| {}), "State passed Files");
+    assert_eq!(verify_move(leader, manual), "[1, 2] State passed Majority");
+    assert_eq!(verify_move(follower, |_| {}), "[1, 3] State passed Majority");
+    assert_eq!(verify_move(&five, |_| {}), "[1, 3, 5] State passed Majority");
+    assert_eq!(verify_move(&MOVES[2], manual), "State passed Majority");
+    assert_eq!(verify_move(&SWAPS[0], |_| {}), "Full passed Full");
+
+    let at_least = |check| verify_move(leader, |it| it.cheapest_check = check);
+    assert_eq!(at_least(MigrationCheck::Majority), "[1, 2] State passed Majority");
+    assert_eq!(at_least(MigrationCheck::Full), "Full passed Full");
+    let elect = |it: &mut Simulation| it.term = 1 + u64::from(!it.requests.is_empty());
+    assert_eq!(verify_move(leader, elect), "State Full passed Full");
+    assert_eq!(verify_move(follower, elect), "[1, 3] Full passed Full");
+
+    let diverged = |scenario, ids: &[u64]| verify_move(scenario, |it| it.diverged = replicas(ids));
+    assert_eq!(diverged(leader, &[4]), "State Full Differs");
+    assert_eq!(diverged(leader, &[1, 4]), "State Full Differs");
+    assert_eq!(diverged(follower, &[4]), "[1, 3] State Full Differs");
+    assert_eq!(diverged(follower, &[3]), "[1, 3] Full passed Full");
+    assert_eq!(verify_move(follower, |it| it.rotten = replicas(&[1, 4])), "[1, 3] Full Differs");
+
+    assert_eq!(verify_move(follower, |it| it.dead = [NodeId(2)].into()), "[1, 3] State passed Majority");
+    assert_eq!(verify_move(follower, |it| it.dead = [NodeId(3)].into()), "[1, 2] State passed Majority");
+    let fail_in_sample = |it: &mut Simulation| it.dead.extend(it.requests.first().map(|_| NodeId(3)));
+    assert_eq!(verify_move(follower, fail_in_sample), "[1, 3] Full passed Full");
+}
+
 /// A shard has only one job at a time, so the repair of a lost voter must not wait for a migration or its
 /// undo window.
 #[test]

@@ -70,8 +70,14 @@ struct Simulation {
     abandoned: bool,
     leader: ReplicaId,
     asked_index: u64,
+    /// The verification entries so far.
+    requests: Vec<Verify>,
+    term: u64,
+    cheapest_check: MigrationCheck,
     /// Replicas whose data differs from that of the others.
     diverged: BTreeSet<ReplicaId>,
+    /// Replicas whose stored rows differ, although they have applied the right versions.
+    rotten: BTreeSet<ReplicaId>,
     now_ms: u64,
 }
 
@@ -122,6 +128,10 @@ impl Simulation {
             abandoned: false,
             leader: scenario.voters.first().map_or(ReplicaId(0), |id| ReplicaId(*id)),
             asked_index: 0,
+            requests: Vec::new(),
+            term: 1,
+            cheapest_check: MigrationCheck::Files,
+            rotten: BTreeSet::new(),
             diverged: BTreeSet::new(),
             now_ms: 1_000_000,
         }
@@ -141,7 +151,10 @@ impl Simulation {
             outrun: BTreeSet::new(),
             retired: self.retired.clone(),
             leader: self.leader,
+            term: self.term,
             asked_index: self.asked_index,
+            asked_scope: self.requests.last().map(Verify::scope).unwrap_or_default(),
+            cheapest_check: self.cheapest_check,
             words: self
                 .progress
                 .iter()
@@ -152,8 +165,11 @@ impl Simulation {
     }
 
     fn digest_report(&self, id: ReplicaId, applied_index: u64) -> DigestReport {
-        let met = self.asked_index != 0 && applied_index >= self.asked_index;
-        let digest = met.then(|| [u8::from(self.diverged.contains(&id)); 32]);
+        let request = self.requests.last().cloned().unwrap_or_default();
+        let takes_part = request.scope() != DigestScope::Sample || request.replicas.contains(&id.0);
+        let met = self.asked_index != 0 && applied_index >= self.asked_index && takes_part;
+        let has_other_rows = request.scope() != DigestScope::State && self.rotten.contains(&id);
+        let digest = met.then(|| [u8::from(self.diverged.contains(&id) || has_other_rows); 32]);
         DigestReport { applied_index, asked_index: if met { self.asked_index } else { 0 }, digest }
     }
 
@@ -195,7 +211,11 @@ impl Simulation {
     fn send_to_leader(&mut self, step: &Step, observed: Option<LogId>, crash: Option<Crash>) {
         let add = match step {
             Step::AddLearner(member) => Some(*member),
-            Step::Verify => {
+            Step::Verify(request) if request.scope() != DigestScope::Full && self.log_id() != observed => {
+                return;
+            }
+            Step::Verify(request) => {
+                self.requests.push(request.clone());
                 self.applied += 1;
                 self.asked_index = self.applied;
                 return;

@@ -36,6 +36,8 @@ pub struct MigrationView {
     pub p99_before_us: Option<u64>,
     pub p99_during_us: Option<u64>,
     pub p99_after_us: Option<u64>,
+    /// The check that the new replica has passed: `files`, `majority` or `full`.
+    pub check: Option<String>,
     /// Why the migration is waiting, was rolled back or failed.
     pub reason: Option<String>,
     pub started_at_ms: u64,
@@ -106,6 +108,7 @@ impl MigrationView {
             p99_before_us: some(status.p99_before_us),
             p99_during_us: some(status.p99_during_us),
             p99_after_us: some(status.p99_after_us),
+            check: Some(status.check.clone()).filter(|check| !check.is_empty()),
             reason: Some(status.reason.clone()).filter(|reason| !reason.is_empty()),
             started_at_ms: status.started_at_ms,
             ended_at_ms: some(status.ended_at_ms),
@@ -129,10 +132,15 @@ impl MigrationView {
             .filter_map(|node| Some((node.node, node.replicas.iter().find(|one| one.shard == self.shard)?)))
             .collect();
         // Replicas keep their digests from earlier verifications, in which the new replica took no part.
-        let asked = replicas.iter().find(|(node, _)| *node == self.target).map(|(_, one)| one.asked_index);
-        let ready =
-            replicas.iter().filter(|(_, one)| Some(one.asked_index) == asked && !one.digest.is_empty());
-        let digests = (!replicas.is_empty()).then_some((ready.count() as u64, replicas.len() as u64));
+        let of_target =
+            replicas.iter().find(|(node, _)| *node == self.target).map(|(_, one)| one.asked_index);
+        let unfinished = replicas.iter().filter(|(_, one)| one.digest.is_empty());
+        let asked = unfinished.map(|(_, one)| one.asked_index).max().max(of_target);
+        let asked_replicas = replicas.iter().filter(|(_, one)| Some(one.asked_index) == asked);
+        let ready = asked_replicas.clone().filter(|(_, one)| !one.digest.is_empty()).count();
+        // A sample consists of some voters, without the new replica.
+        let all = if asked == of_target { replicas.len() } else { asked_replicas.count() };
+        let digests = (all > 0).then_some((ready as u64, all as u64));
         MigrationView { digests, ..self }
     }
 
@@ -152,6 +160,17 @@ impl MigrationView {
             Some((ready, all)) => format!("{ready} of {} computed", counted(all, "digest", "digests")),
             None => self.copied(),
         }
+    }
+
+    /// Names and explains the check that the new replica has passed.
+    pub fn check_text(&self) -> Option<String> {
+        let check = self.check.as_deref()?;
+        let meaning = match check {
+            "files" => "the copy matches its sender; a scrub compares the rows later",
+            "majority" => "the copy matches its sender, whose rows match a majority",
+            _ => "the rows of the copy match a majority",
+        };
+        Some(format!("{check} ({meaning})"))
     }
 
     pub fn copied(&self) -> String {
@@ -214,13 +233,14 @@ impl MigrationView {
                 let latency = self
                     .latency_summary()
                     .map_or(String::new(), |latency| format!("\nclient latency: {latency}"));
+                let check = self.check_text().map_or(String::new(), |check| format!("\ncheck: {check}"));
                 if shard == ShardId::META {
                     return format!(
                         "{target} replaced {source} as a voter of {shard}{took}, no data was \
-                         copied{pause}{latency}{undo}"
+                         copied{pause}{check}{latency}{undo}"
                     );
                 }
-                format!("{shard} moved from {source} to {target}{took}: {size}{pause}{latency}{undo}")
+                format!("{shard} moved from {source} to {target}{took}: {size}{pause}{check}{latency}{undo}")
             }
             MigrationState::Undone if shard == ShardId::META => {
                 format!("{source} is a voter of {shard} again, as it was before {id}")
@@ -307,6 +327,8 @@ mod tests {
         let verifying = view("verify", "running").with_digests(&half);
         assert_eq!(verifying.progress(), (2, 4));
         assert_eq!(verifying.progress_text(), "2 of 4 digests computed");
+        let sample = nodes([(9, "new"), (0, ""), (9, ""), (0, "")]);
+        assert_eq!(view("verify", "running").with_digests(&sample).progress(), (1, 2));
         assert_eq!(view("update", "running").with_digests(&half).digests, None);
     }
 
@@ -339,6 +361,8 @@ mod tests {
         );
         let later = MigrationView { ended_at_ms: Some(64_000), undo_left_ms: 0, ..done };
         assert_eq!(later.summary(None), "s3 moved from n1 to n4: 120.0 MiB, writes waited at most 13ms");
+        let checked = MigrationView { check: Some("full".to_owned()), ..later };
+        assert!(checked.summary(None).ends_with("13ms\ncheck: full (the rows of the copy match a majority)"));
         let back =
             MigrationView { reason: Some("it was cancelled".to_owned()), ..view("transfer", "rolled_back") };
         assert_eq!(back.summary(None), "s3 stayed on n1: it was cancelled");

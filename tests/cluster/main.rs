@@ -90,6 +90,7 @@ mod token_expiry;
 mod transactions;
 mod undo;
 mod upgrade;
+mod verification;
 mod views;
 mod workers;
 

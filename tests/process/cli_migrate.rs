@@ -84,6 +84,8 @@ async fn migrations(c: &Cluster) {
     assert!(last["write_pause_us"].as_u64().is_some(), "{last}");
     assert_has_fields(last, "keep_p99_us p99_before_us p99_during_us p99_after_us");
     assert_eq!(last["keep_p99_us"], 10_000, "{last}");
+    // An election during the copy leads to the full check.
+    assert!(last["check"] == "majority" || last["check"] == "full", "{last}");
     let id = last["migration"].as_u64().unwrap();
     let all = succeeds(c, "migrate ls -o json").json();
     let listed = all.as_array().unwrap().iter().find(|item| item["id"] == id).unwrap();

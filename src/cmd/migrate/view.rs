@@ -43,7 +43,7 @@ pub fn page(view: &MigrationView) -> String {
         (Stage::Transfer, MigrationState::Running) => format!("{}/s", format::size(view.bytes_per_s)),
         _ => "-".to_owned(),
     };
-    let verification = view.digests.map_or("-".to_owned(), |_| view.progress_text());
+    let verification = view.digests.map(|_| view.progress_text()).or_else(|| view.check_text());
     table::pairs(&[
         ("migration", MigrationId(view.id).to_string()),
         ("shard", ShardId(view.shard).to_string()),
@@ -55,7 +55,7 @@ pub fn page(view: &MigrationView) -> String {
         ("copied", view.copied()),
         ("rate", rate),
         ("time left", left),
-        ("verification", verification),
+        ("verification", verification.unwrap_or_else(|| "-".to_owned())),
         ("longest write pause", pause),
         ("client impact", view.latency_summary().unwrap_or_else(|| "-".to_owned())),
         ("undo", undo),

@@ -101,7 +101,7 @@ messages! {
     Migration => Migration {
         id, shard, source, target, stage, state, settled, bytes_done, bytes_total, bytes_per_s, seconds_left,
         write_pause_us, keep_p99_us, p99_before_us, p99_during_us, p99_after_us, reason, started_at_ms,
-        ended_at_ms, undo_left_ms, actions, summary
+        ended_at_ms, undo_left_ms, actions, summary, check
     }
     Action => ActionResponse { dry_run, summary, command, warnings, plan, migration, shard }
     Plan => MigrationPlan { made_for, changes, disk_space, bytes, seconds, summary, warnings }

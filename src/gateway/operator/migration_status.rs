@@ -36,6 +36,8 @@ pub struct Migration {
     pub p99_during_us: Option<u64>,
     /// The same, after the cutover.
     pub p99_after_us: Option<u64>,
+    /// The check that the new replica has passed: `files`, `majority` or `full`.
+    pub check: Option<String>,
     /// Why the migration is waiting, was rolled back or failed.
     pub reason: Option<String>,
     pub started_at_ms: u64,
@@ -80,6 +82,7 @@ impl From<&MigrationView> for Migration {
             p99_before_us: view.p99_before_us,
             p99_during_us: view.p99_during_us,
             p99_after_us: view.p99_after_us,
+            check: view.check.clone(),
             reason: view.reason.clone(),
             started_at_ms: view.started_at_ms,
             ended_at_ms: view.ended_at_ms,

@@ -16,10 +16,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::job::verify::Verdict;
-use crate::id::ReplicaId;
+use crate::id::{NodeId, ReplicaId};
 use crate::metadata::map::Shard;
 use crate::schedule::fitness::LAG_MAX;
-use crate::wire::{Membership, VoterSet};
+use crate::wire::{Membership, MigrationCheck, MigrationEnd, MigrationRecord, VoterSet};
 
 /// The state of a replica's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +100,16 @@ pub fn confirmed(first: Verdict, second: Verdict) -> Option<Verdict> {
         (Verdict::Differs, Verdict::Differs) | (Verdict::Split, Verdict::Split) => Some(second),
         _ => None,
     }
+}
+
+/// Returns whether `shard`, last scrubbed at `scrubbed_ms`, may hold rows that `moved` has copied without comparing them.
+/// Replica IDs increase, so this includes the children of later splits.
+pub fn awaits_scrub(shard: &Shard, scrubbed_ms: u64, moved: &MigrationRecord) -> bool {
+    let migration = moved.migration.as_ref().filter(|it| it.check() == MigrationCheck::Files);
+    let Some(target) = migration.and_then(|migration| migration.target) else { return false };
+    moved.end() == MigrationEnd::EndDone
+        && scrubbed_ms < moved.ended_at_ms
+        && shard.replica_on(NodeId(target.node)).is_some_and(|replica| replica.id.0 >= target.replica)
 }
 
 /// Selects shards that share no node, so that each node scrubs one replica at a time. Earlier candidates are preferred.

@@ -5,7 +5,7 @@
 //!
 //! | step | where | result |
 //! |---|---|---|
-//! | choose shards that were requested, are marked, or are due | this worker | Each node scrubs one replica at a time. |
+//! | choose shards that were requested, are marked, were moved by balancing, or are due | this worker | Each node scrubs one replica at a time. |
 //! | verify the files, and compare the digests | `shard`, through `ScrubStep` calls | Damaged replicas are *marked*. |
 //! | record the time | `SystemKey::Scrub` | Only a shard whose replicas are all sound gets a record. |
 //! | transfer leadership, and set marked replicas aside | [`crate::meta::controller::shards::damage`] | Placement replaces them. |
@@ -18,6 +18,8 @@
 //!
 //! - Corruption that no request reads is found, although the nodes restart more often than the interval: guarded by
 //!   `cluster::scrub::the_periodic_scrub_survives_restarts_and_finds_a_flipped_bit`.
+//! - A move that has not compared the rows is followed by a scrub: guarded by
+//!   `cluster::verification::a_wrong_value_is_found_by_the_move_or_by_its_scrub`.
 //! - Concurrent writes cause no finding: guarded by `cluster::scrub::a_scrub_under_writes_finds_nothing`.
 //! - Only a minority is replaced: guarded by `cluster::scrub::a_diverged_replica_is_replaced`,
 //!   `cluster::scrub::nothing_is_replaced_without_a_majority_digest`.
@@ -31,10 +33,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::jobs::scrub::disjoint;
+use nodenomad_model::jobs::job::migration::KEPT_MAX;
+use nodenomad_model::jobs::scrub::{awaits_scrub, disjoint};
 use nodenomad_model::metadata::map::Shard;
-use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::metadata::system::{Listing, SystemKey};
+use nodenomad_model::wire::MigrationRecord;
 use nodenomad_net::wire::{Integrity, ScrubAge};
+use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
 use super::worker::{Step, Task, Worker, WorkerError};
@@ -48,7 +53,10 @@ const BLOCKED_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a requested scrub waits for its shard's job.
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 /// A new meta leader starts no periodic scrub for this long, because nodes may still be restarting or catching up.
+/// Balancing counts as finished this long after its last migration.
 const SETTLE_TIME: Duration = Duration::from_secs(300);
+/// The scrub after a migration waits at most this long for further ones, well within the life of its record.
+const BALANCING_TIMEOUT_MS: u64 = 6 * 3600 * 1000;
 /// The delay before a scrub that did not pass is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(3600);
 
@@ -151,16 +159,38 @@ impl Scrubber {
         let now_ms = self.0.clock.peek().ms();
         let created_ms = cluster.map.nodes().map(|node| node.joined_at_ms).min().unwrap_or(now_ms);
         let scrubbed_ms = |shard: ShardId| cluster.scrubbed.get(&shard).map_or(created_ms, |at| at.ms());
-        let is_settled = schedule.started_at.elapsed() >= SETTLE_TIME.min(interval / 10);
+        let settle_time = SETTLE_TIME.min(interval / 10);
+        let is_settled = schedule.started_at.elapsed() >= settle_time;
+        let moves = self.settled_moves(cluster, now_ms, settle_time);
         let marked = self.0.reports.marked_shards(&cluster.map);
-        let is_due = |shard: ShardId| {
-            (marked.contains(&shard) || (is_settled && scrubbed_ms(shard) + interval_ms <= now_ms))
-                && cluster.map.job(shard).is_none()
-                && !schedule.failed_at.contains_key(&shard)
+        let is_stale = |shard: &Shard| {
+            let at_ms = scrubbed_ms(shard.id);
+            at_ms + interval_ms <= now_ms || moves.iter().any(|moved| awaits_scrub(shard, at_ms, moved))
         };
-        let mut due: Vec<&Shard> = cluster.map.shards().filter(|shard| is_due(shard.id)).collect();
+        let is_due = |shard: &Shard| {
+            (marked.contains(&shard.id) || (is_settled && is_stale(shard)))
+                && cluster.map.job(shard.id).is_none()
+                && !schedule.failed_at.contains_key(&shard.id)
+        };
+        let mut due: Vec<&Shard> = cluster.map.shards().filter(|shard| is_due(shard)).collect();
         due.sort_by_key(|shard| scrubbed_ms(shard.id));
         due
+    }
+
+    /// The finished migrations whose scrub need not wait for further ones.
+    fn settled_moves(
+        &self,
+        cluster: &ClusterMetadata,
+        now_ms: u64,
+        settle_time: Duration,
+    ) -> Vec<MigrationRecord> {
+        let rows = self.0.metadata.list(Listing::Migrations, KEPT_MAX + 1).unwrap_or_default().into_iter();
+        let mut moves: Vec<_> = rows.filter_map(|row| MigrationRecord::decode(row.value).ok()).collect();
+        let age_ms = |moved: &MigrationRecord| now_ms.saturating_sub(moved.ended_at_ms);
+        let is_balancing = cluster.map.jobs().any(|job| job.migration.is_some())
+            || moves.iter().any(|moved| Duration::from_millis(age_ms(moved)) < settle_time);
+        moves.retain(|moved| !is_balancing || age_ms(moved) >= BALANCING_TIMEOUT_MS);
+        moves
     }
 
     /// Scrubs a shard. Returns true if all its replicas are sound and that is recorded.

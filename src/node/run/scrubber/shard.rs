@@ -172,6 +172,6 @@ fn digest_report(state: Option<&ScrubStepReply>) -> DigestReport {
             asked_index: state.asked_index,
             digest: Digest::try_from(&state.digest[..]).ok(),
         },
-        None => DigestReport { applied_index: u64::MAX, ..DigestReport::default() },
+        None => DigestReport::LOST,
     }
 }

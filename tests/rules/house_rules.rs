@@ -43,10 +43,14 @@ const DISK_ALLOWED: &[&str] = &[
 /// Calls that must go through an abstraction: the call, the paths where it is allowed, and what to use
 /// instead.
 const RESTRICTED_CALLS: &[(&str, &[&str], &str)] = &[
-    // quinn's `Controller` trait passes the time in this type. The allocator's hooks never run in a simulation.
+    // quinn's traits pass the time in this type. The allocator's hooks never run in a simulation.
     (
         "std::time::Instant",
-        &["src/net/transport/quic/congestion/mod.rs", "src/node/machine/heap.rs"],
+        &[
+            "src/net/transport/quic/congestion/mod.rs",
+            "src/net/transport/quic/driver.rs",
+            "src/node/machine/heap.rs",
+        ],
         "use `tokio::time::Instant`",
     ),
     ("std::time::SystemTime", WALL_CLOCK_ALLOWED, "use `node::machine::wall_clock::WallClock`"),

@@ -1,4 +1,4 @@
-//! A connection pool with one connection per member and class, opened on demand.
+//! A connection pool with one connection per member and class, and another for snapshots, opened on demand.
 //!
 //! Concurrent requests for the same connection share one connection attempt, which continues even if they are
 //! cancelled. After a failure, the next attempt is delayed by exponential backoff with jitter, and all
@@ -67,14 +67,21 @@ struct Pool {
 struct State {
     /// The candidate addresses of each member, newest first. No list is empty.
     addresses: BTreeMap<NodeId, Vec<Address>>,
-    slots: BTreeMap<(NodeId, Class), Arc<ConnectionSlot>>,
+    slots: BTreeMap<(NodeId, Purpose), Arc<ConnectionSlot>>,
     /// Members that refused this node's key at the last attempt to connect.
     refusing: BTreeSet<NodeId>,
     /// Members in other regions than this node's.
     remote: BTreeSet<NodeId>,
 }
 
-/// Holds the connection to one member for one class, until the member's address changes.
+/// Distinguishes the connections to one member.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Shared(Class),
+    Snapshots,
+}
+
+/// Holds the connection to one member for one purpose, until the member's address changes.
 struct ConnectionSlot {
     node: NodeId,
     class: Class,
@@ -183,8 +190,12 @@ impl Peers {
 
     /// Returns the RPC client for the connection to a member, and connects if necessary.
     pub async fn caller(&self, node: NodeId, class: Class) -> Result<Caller, ConnectError> {
+        self.caller_for(node, Purpose::Shared(class)).await
+    }
+
+    async fn caller_for(&self, node: NodeId, purpose: Purpose) -> Result<Caller, ConnectError> {
         loop {
-            let slot = self.slot(node, class)?;
+            let slot = self.slot(node, purpose)?;
             let slot_state = Arc::clone(&slot.slot_state).lock_owned().await;
             if slot.retired.load(Ordering::Acquire) {
                 continue;
@@ -212,6 +223,11 @@ impl Peers {
         Ok(Arc::clone(self.caller(node, class).await?.connection()))
     }
 
+    /// Returns a bulk connection that carries only snapshots, so that its whole cost can be charged to them.
+    pub async fn snapshot_connection(&self, node: NodeId) -> Result<Arc<dyn Connection>, ConnectError> {
+        Ok(Arc::clone(self.caller_for(node, Purpose::Snapshots).await?.connection()))
+    }
+
     /// Returns the number of members that refused this node's key at the last attempt to connect to them.
     pub fn refusing(&self) -> usize {
         self.0.state.lock().refusing.len()
@@ -219,7 +235,8 @@ impl Peers {
 
     /// Returns true if an open control connection reaches `node` at exactly this address.
     pub fn is_connected_at(&self, node: NodeId, address: &Address) -> bool {
-        let Some(slot) = self.0.state.lock().slots.get(&(node, Class::Control)).cloned() else {
+        let Some(slot) = self.0.state.lock().slots.get(&(node, Purpose::Shared(Class::Control))).cloned()
+        else {
             return false;
         };
         let is_open = slot
@@ -231,7 +248,7 @@ impl Peers {
 
     /// Returns the control connection to `node` if it is open.
     pub fn open_control(&self, node: NodeId) -> Option<Caller> {
-        let slot = self.0.state.lock().slots.get(&(node, Class::Control)).cloned()?;
+        let slot = self.0.state.lock().slots.get(&(node, Purpose::Shared(Class::Control))).cloned()?;
         slot.latest.lock().clone().filter(|caller| !caller.is_closed())
     }
 
@@ -243,11 +260,12 @@ impl Peers {
 
     /// Returns the sums of [`Connection::packet_counts`] over the connections to `node`.
     pub fn packet_counts(&self, node: NodeId) -> Option<(u64, u64)> {
-        let counts = Class::ALL.into_iter().filter_map(|class| {
-            let slot = self.0.state.lock().slots.get(&(node, class)).cloned()?;
-            let caller = slot.latest.lock().clone()?;
-            caller.connection().packet_counts()
-        });
+        let counts =
+            Class::ALL.map(Purpose::Shared).into_iter().chain([Purpose::Snapshots]).filter_map(|purpose| {
+                let slot = self.0.state.lock().slots.get(&(node, purpose)).cloned()?;
+                let caller = slot.latest.lock().clone()?;
+                caller.connection().packet_counts()
+            });
         counts.reduce(|sum, (sent, lost)| (sum.0 + sent, sum.1 + lost))
     }
 
@@ -266,9 +284,9 @@ impl Peers {
         Ok(())
     }
 
-    fn slot(&self, node: NodeId, class: Class) -> Result<Arc<ConnectionSlot>, ConnectError> {
+    fn slot(&self, node: NodeId, purpose: Purpose) -> Result<Arc<ConnectionSlot>, ConnectError> {
         let mut state = self.0.state.lock();
-        if let Some(slot) = state.slots.get(&(node, class)) {
+        if let Some(slot) = state.slots.get(&(node, purpose)) {
             return Ok(Arc::clone(slot));
         }
         let Some(address) = state.addresses.get(&node).map(|known| known[0].clone()) else {
@@ -276,6 +294,7 @@ impl Peers {
             return Err(ConnectError::Resolve { address: format!("node {node}"), source });
         };
         let (found_at, retired, slot_state) = (Mutex::default(), AtomicBool::new(false), Arc::default());
+        let class = if let Purpose::Shared(class) = purpose { class } else { Class::Bulk };
         let slot = Arc::new(ConnectionSlot {
             node,
             class,
@@ -285,7 +304,7 @@ impl Peers {
             retired,
             slot_state,
         });
-        state.slots.insert((node, class), Arc::clone(&slot));
+        state.slots.insert((node, purpose), Arc::clone(&slot));
         Ok(slot)
     }
 }

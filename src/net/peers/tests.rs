@@ -66,6 +66,9 @@ fn concurrent_requests_share_one_connection_per_class() {
         assert_eq!((bulk.class(), *accepted.lock()), (Class::Bulk, 2));
         let again = peers.connection(TWO, Class::Bulk).await.unwrap();
         assert!(Arc::ptr_eq(&bulk, &again));
+        let snapshots = peers.snapshot_connection(TWO).await.unwrap();
+        assert_eq!((snapshots.class(), *accepted.lock()), (Class::Bulk, 3));
+        assert!(Arc::ptr_eq(&snapshots, &peers.snapshot_connection(TWO).await.unwrap()));
     });
 }
 

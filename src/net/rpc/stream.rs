@@ -52,9 +52,14 @@ impl FrameStream {
     /// Sends one payload of up to [`FRAME_MAX_BYTES`], and waits while the peer is not reading. This method
     /// is not cancellation safe: the stream is unusable if the future is dropped.
     pub async fn send(&mut self, payload: Bytes) -> io::Result<()> {
+        self.send_slice(&payload).await
+    }
+
+    /// Like [`FrameStream::send`], for a caller that reuses its buffer.
+    pub async fn send_slice(&mut self, payload: &[u8]) -> io::Result<()> {
         check_size(payload.len(), FRAME_MAX_BYTES)?;
         self.writer.write_all(&(payload.len() as u32).to_le_bytes()).await?;
-        self.write(&payload).await
+        self.write(payload).await
     }
 
     /// Receives the next payload. Returns `None` once the peer has finished, and an error if the stream ends

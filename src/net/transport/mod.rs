@@ -24,6 +24,7 @@ use nodenomad_model::id::NodeId;
 
 use crate::identity::KnownKeys;
 pub use crate::identity::Peer;
+use crate::scheduler::Lane;
 
 /// The timeout of a connection attempt, in milliseconds.
 pub const CONNECT_TIMEOUT_MS: u64 = 3_000;
@@ -50,7 +51,7 @@ pub enum Class {
     Control,
     /// Log entries.
     Append,
-    /// Snapshots, and log entries when many of them are copied.
+    /// Log entries when many of them are copied. Snapshots use a second connection of this class.
     Bulk,
     /// Client requests.
     Client,
@@ -213,6 +214,9 @@ pub trait Connection: Send + Sync + 'static {
     fn packet_counts(&self) -> Option<(u64, u64)> {
         None
     }
+
+    /// From now on, charges `lane` for the CPU time that the transport spends on this connection in the background.
+    fn charge_to(&self, _: &Lane) {}
 
     /// Returns the socket address of the other side.
     fn remote_addr(&self) -> SocketAddr;

@@ -211,21 +211,31 @@ impl Run {
 
     /// Reads bytes without verifying them. The range must be within the described length.
     pub(crate) fn read(&self, range: Range<u64>, mode: ReadMode) -> Result<Bytes, RunError> {
+        // Also for an inline run, because a cached slice would keep the whole run alive.
+        let mut buffer = vec![0; (range.end - range.start) as usize];
+        self.read_into(range.start, &mut buffer, mode)?;
+        Ok(buffer.into())
+    }
+
+    /// Fills `buffer` from `offset` on, without verifying the bytes. They must be within the described length.
+    ///
+    /// # Errors
+    /// `Damaged` if the bytes are unreadable. Also `Io` and `WouldBlock`.
+    pub fn read_into(&self, offset: u64, buffer: &mut [u8], mode: ReadMode) -> Result<(), RunError> {
         let (disk, path) = match &self.source {
             RunSource::File { disk, path } => (disk, path),
-            // A copy, because a cached slice would keep the whole run alive.
             RunSource::Inline(bytes) => {
-                return Ok(Bytes::copy_from_slice(&bytes[range.start as usize..range.end as usize]));
+                let start = offset as usize;
+                buffer.copy_from_slice(&bytes[start..start + buffer.len()]);
+                return Ok(());
             }
         };
         let file = self.descriptor(&**disk, path, mode).map_err(|error| self.classify(error))?;
-        let mut buffer = vec![0; (range.end - range.start) as usize];
         let read = match mode {
-            ReadMode::NonBlocking => file.try_read_at(range.start, &mut buffer),
-            ReadMode::Cached | ReadMode::Bulk => file.read_at(range.start, &mut buffer),
+            ReadMode::NonBlocking => file.try_read_at(offset, buffer),
+            ReadMode::Cached | ReadMode::Bulk => file.read_at(offset, buffer),
         };
-        read.map_err(|error| self.classify(error))?;
-        Ok(buffer.into())
+        read.map_err(|error| self.classify(error))
     }
 
     fn descriptor(&self, disk: &dyn Disk, path: &Path, mode: ReadMode) -> io::Result<Arc<dyn DiskFile>> {

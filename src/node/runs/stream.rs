@@ -1,7 +1,7 @@
 //! Reads the bytes of a run without decoding them, and verifies them against the run's hash.
 //!
-//! A migration sends the chunks of a [`RunStream`], and the receiver passes them through a [`HashCheck`]. A scrub reads
-//! the chunks at its own pace, and drops them. The bytes include any rows outside a shard's bounds.
+//! The receiver of a snapshot passes the bytes through a [`HashCheck`]. A scrub reads the chunks of a [`RunStream`] at its
+//! own pace, and drops them. The bytes include any rows outside a shard's bounds.
 
 use std::sync::Arc;
 

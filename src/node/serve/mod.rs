@@ -186,7 +186,7 @@ impl Service for NodeService {
             match kind {
                 kind::SNAPSHOT if allowed => {
                     handler.counts.record_call(kind);
-                    handler.snapshot(head, frames).await;
+                    handler.snapshot(&*from, head, frames).await;
                 }
                 kind::MEMORY_TABLE if allowed => {
                     handler.counts.record_call(kind);

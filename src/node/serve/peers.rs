@@ -8,6 +8,8 @@ use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::rpc::FrameStream;
+use nodenomad_net::scheduler::WorkClass;
+use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{self, LinkReply, LinkRequest, PeerFailure, PeerFailureCode};
 use nodenomad_replication::raft::group::{AppendError, ConfirmError};
 use nodenomad_replication::raft::snapshot;
@@ -206,10 +208,10 @@ impl NodeRequestHandler {
     }
 
     /// Receives a shard's snapshot for a replica on this node.
-    pub(super) async fn snapshot(&self, head: Bytes, mut stream: FrameStream) {
+    pub(super) async fn snapshot(&self, from: &dyn Connection, head: Bytes, mut stream: FrameStream) {
         let reply = match wire::SnapshotOffer::decode(head) {
             Ok(offer) if snapshot::is_space_query(&offer) => self.snapshot_space(&offer).await,
-            offer => self.receive_snapshot(offer.ok(), &mut stream).await,
+            offer => self.receive_snapshot(from, offer.ok(), &mut stream).await,
         };
         // Errors are ignored, because the sender detects a broken stream itself.
         let _ = stream.send(reply.encode_to_vec().into()).await;
@@ -226,10 +228,11 @@ impl NodeRequestHandler {
 
     async fn receive_snapshot(
         &self,
+        from: &dyn Connection,
         offer: Option<wire::SnapshotOffer>,
         stream: &mut FrameStream,
     ) -> wire::SnapshotReply {
-        match self.try_snapshot(offer, stream).await {
+        match self.try_snapshot(from, offer, stream).await {
             Ok(vote) => wire::SnapshotReply { vote: Some(vote), failure: None },
             Err(failure) => {
                 tracing::warn!(reason = failure.message, "cannot install a snapshot");
@@ -240,6 +243,7 @@ impl NodeRequestHandler {
 
     async fn try_snapshot(
         &self,
+        from: &dyn Connection,
         offer: Option<wire::SnapshotOffer>,
         stream: &mut FrameStream,
     ) -> Result<nodenomad_model::wire::Vote, Refused> {
@@ -254,6 +258,8 @@ impl NodeRequestHandler {
             refused(PeerFailureCode::PeerBusy, "another snapshot is being received for this replica")
         })?;
         tracing::info!(shard = %replica.shard, bytes = offer.bytes, index = last.index, "receiving a snapshot");
+        // A sender of release 0.5.0 also sends large appends here. They then reduce the share of copies, but do not wait.
+        from.charge_to(&replica.store.lane(WorkClass::Copy));
         let start = Instant::now();
         let received = snapshot::receive(&replica.store, &offer, stream).await;
         self.shards.raft_metrics().received.record(received.is_ok(), offer.bytes, start.elapsed());

@@ -13,8 +13,10 @@ use futures_util::future::BoxFuture;
 use quinn::{RecvStream, SendStream};
 use tokio::io::AsyncWrite;
 
+use super::driver::DriverAccount;
 use super::limiter::AdmissionPermit;
 use super::{CODE_NORMAL_CLOSE, Class, Connection, Peer, Pipe};
+use crate::scheduler::Lane;
 
 pub(super) struct QuicConnection {
     pub(super) connection: quinn::Connection,
@@ -24,6 +26,7 @@ pub(super) struct QuicConnection {
     /// Set only for incoming connections.
     pub(super) _permit: Option<AdmissionPermit>,
     pub(super) flags: TunnelFlags,
+    pub(super) account: DriverAccount,
 }
 
 /// See the methods of [`Connection`] with the same names.
@@ -69,6 +72,10 @@ impl Connection for QuicConnection {
         // quinn counts lost MTU probes separately, so a path without jumbo frames does not look lossy.
         let path = self.connection.stats().path;
         Some((path.sent_packets, path.lost_packets))
+    }
+
+    fn charge_to(&self, lane: &Lane) {
+        self.account.charge_to(lane);
     }
 
     fn remote_addr(&self) -> SocketAddr {

@@ -17,12 +17,13 @@ use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
+use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::congestion::LongLinkConfig;
+use super::driver::MeteringRuntime;
 use super::socket::{CountingSocket, PACKET_MAX_BYTES};
 use super::{BindError, Class, HANDSHAKES_MAX, IDLE_TIMEOUT_MS, KEEP_ALIVE_MS, TransportCounts};
 
@@ -128,7 +129,7 @@ pub(super) fn bind(
         }
     };
     config.max_udp_payload_size(PACKET_MAX_BYTES).expect("QUIC allows this packet size");
-    let runtime = Arc::new(TokioRuntime);
+    let runtime = Arc::new(MeteringRuntime);
     let endpoint = quinn::Endpoint::new_with_abstract_socket(config, server, socket.clone(), runtime);
     Ok((endpoint.map_err(failed)?, socket))
 }

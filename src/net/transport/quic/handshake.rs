@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::connection::{QuicConnection, TunnelFlags};
+use super::driver::DriverAccount;
 use super::limiter::{AdmissionLimiter, AdmissionPermit};
 use super::revocation::KeyChecker;
 use super::tls::{self, Dialer};
@@ -144,7 +145,8 @@ async fn admit(
     counts: &TransportCounts,
 ) -> Result<QuicConnection, String> {
     let from = incoming.remote_address();
-    let handshake = async { incoming.accept()?.await };
+    let account = DriverAccount::default();
+    let handshake = async { account.assign(|| incoming.accept())?.await };
     let limit = Duration::from_millis(HANDSHAKE_TIMEOUT_MS);
     let connection = match timeout(limit, handshake).await {
         Ok(result) => result.map_err(|error| error.to_string()),
@@ -178,6 +180,7 @@ async fn admit(
         key_hash,
         _permit: Some(permit),
         flags: TunnelFlags::default(),
+        account,
     })
 }
 
@@ -216,7 +219,9 @@ pub(super) async fn dial(
         )));
     };
     let failed = |error: ConnectionError| classify_error(name, error);
-    let connecting = endpoint.connect_with(config.clone(), to, SERVER_NAME).map_err(|error| match error {
+    let account = DriverAccount::default();
+    let connecting = account.assign(|| endpoint.connect_with(config.clone(), to, SERVER_NAME));
+    let connecting = connecting.map_err(|error| match error {
         quinn::ConnectError::EndpointStopping => ConnectError::Closed,
         error => ConnectError::Unreachable { address: name.to_owned(), source: error.into() },
     })?;
@@ -249,7 +254,8 @@ pub(super) async fn dial(
         }
     }
     let flags = TunnelFlags::default();
-    let connection = Arc::new(QuicConnection { connection, peer, class, key_hash, _permit: None, flags });
+    let connection =
+        Arc::new(QuicConnection { connection, peer, class, key_hash, _permit: None, flags, account });
     key_checker.track(&connection);
     Ok(connection)
 }

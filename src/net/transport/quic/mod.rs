@@ -24,6 +24,7 @@
 mod error_queue;
 mod socket;
 mod congestion;
+mod driver;
 mod endpoint;
 mod tls;
 mod limiter;

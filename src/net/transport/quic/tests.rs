@@ -8,6 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::identity::{Authority, key_hash};
+use crate::scheduler::{Scheduler, WorkClass};
 
 const YEAR_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 
@@ -208,12 +209,15 @@ async fn expected_member_is_found_among_the_addresses_of_a_name() {
 }
 
 #[tokio::test]
-async fn bytes_are_counted_both_ways() {
+async fn bytes_and_cpu_time_are_counted_on_both_sides() {
     const BYTES: usize = 1 << 20;
     let server = Server::new();
     let node = dialer(mutual(server.authority.issue_node(NodeId(2), now_ms()).unwrap()));
     let dialed = dial(&node, &server.transport, Class::Bulk).await.unwrap();
     let accepted = server.transport.accept().await.unwrap();
+    let scheduler = Arc::<Scheduler>::default();
+    dialed.charge_to(&scheduler.lane(Exec::Threads, WorkClass::Copy));
+    accepted.charge_to(&scheduler.lane(Exec::Threads, WorkClass::Maintenance));
     let mut ours = dialed.open().await.unwrap();
     ours.writer.write_all(&[7; BYTES]).await.unwrap();
     ours.writer.shutdown().await.unwrap();
@@ -224,6 +228,9 @@ async fn bytes_are_counted_both_ways() {
     assert!((BYTES as u64..most).contains(&sent), "{sent}");
     assert!((BYTES as u64..most).contains(&received), "{received}");
     assert!((1..BYTES as u64 / 4).contains(&node.counts().received_bytes.get()), "acknowledgements");
+    // No processor encrypts or decrypts a MiB faster.
+    let charged = [WorkClass::Copy, WorkClass::Maintenance].map(|class| scheduler.charged(class));
+    assert!(charged.iter().all(|time| *time > Duration::from_micros(20)), "{charged:?}");
 }
 
 /// Creates a member that has only the protocol of release 0.5.0 for control connections.

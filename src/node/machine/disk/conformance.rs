@@ -47,6 +47,7 @@ fn check_creation(disk: &dyn Disk, path: &Path, data: &[u8]) -> io::Result<()> {
     let file = disk.create_new(path)?;
     assert!(file.is_empty()?);
     file.write_at(0, data)?;
+    file.start_write_back(0..data.len() as u64)?;
     file.write_back(0..data.len() as u64)?;
     check_reads(&*file, data)?;
     assert_eq!(error_kind(disk.create_new(path)), Some(ErrorKind::AlreadyExists));

@@ -193,6 +193,11 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Like [`DiskFile::write_back`], but does not wait for the device.
+    fn start_write_back(&self, _bytes: Range<u64>) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Asks the operating system to drop the clean pages of this byte range from its cache, so that the next read
     /// reaches the device. It may do nothing.
     fn drop_cache(&self, _bytes: Range<u64>) {}

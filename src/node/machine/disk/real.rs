@@ -379,6 +379,23 @@ impl RealFile {
     }
 }
 
+/// Starts the writeback of a byte range, and waits as `wait_flags` say.
+#[cfg(target_os = "linux")]
+fn sync_range(
+    file: &impl std::os::fd::AsRawFd,
+    bytes: Range<u64>,
+    wait_flags: libc::c_uint,
+) -> io::Result<()> {
+    let (start, len) = (bytes.start as i64, (bytes.end - bytes.start) as i64);
+    // SAFETY: the descriptor is open, and no pointers are passed.
+    match unsafe {
+        libc::sync_file_range(file.as_raw_fd(), start, len, libc::SYNC_FILE_RANGE_WRITE | wait_flags)
+    } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 impl DiskFile for RealFile {
     fn len(&self) -> io::Result<u64> {
         self.0.metadata().map(|metadata| metadata.len())
@@ -437,16 +454,12 @@ impl DiskFile for RealFile {
 
     #[cfg(target_os = "linux")]
     fn write_back(&self, bytes: Range<u64>) -> io::Result<()> {
-        use std::os::fd::AsRawFd;
-        let (start, len) = (bytes.start as i64, (bytes.end - bytes.start) as i64);
-        let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
-            | libc::SYNC_FILE_RANGE_WRITE
-            | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        // SAFETY: the descriptor is open, and no pointers are passed.
-        match unsafe { libc::sync_file_range(self.0.as_raw_fd(), start, len, flags) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        sync_range(&self.0, bytes, libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn start_write_back(&self, bytes: Range<u64>) -> io::Result<()> {
+        sync_range(&self.0, bytes, 0)
     }
 
     #[cfg(target_os = "linux")]

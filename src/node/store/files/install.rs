@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::scheduler::WorkClass;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::backend::CorruptionFlag;
@@ -30,7 +31,7 @@ impl Store {
     /// `Damaged`, `Copy` or `Mismatch`.
     pub async fn check_received(&self, file: &Path, expected: &wire::LogId) -> Result<(), StoreError> {
         let (shared, file, expected) = (self.shared.clone(), file.to_owned(), *expected);
-        self.shared.exec.low_priority(move || shared.check_received(&file, expected).map(drop)).await
+        self.lane(WorkClass::Copy).run(move |_| shared.check_received(&file, expected).map(drop)).await
     }
 
     /// Replaces the shard's file with the file at `from`, and discards the memtables. The file must be on the
@@ -44,7 +45,7 @@ impl Store {
         let writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;
         let (shared, from, expected) = (self.shared.clone(), from.to_owned(), *expected);
-        self.shared.exec.low_priority(move || shared.install(writer, &from, expected)).await
+        self.lane(WorkClass::Copy).run(move |_| shared.install(writer, &from, expected)).await
     }
 }
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nodenomad_net::compile_once;
-use nodenomad_runs::RunError;
+use nodenomad_net::scheduler::{Pace, WorkClass};
+use nodenomad_runs::{RunError, RunStream};
 
 use crate::database::catch_corruption;
 use crate::error::StoreError;
@@ -18,6 +19,8 @@ use crate::lsm::transfer::{IncomingFiles, OutgoingFiles};
 
 /// Files with another shard's rows are rewritten before a transfer only if this much disk space remains.
 const REWRITE_RESERVE_BYTES: u64 = 256 << 20;
+/// The bytes that [`RunExport::check_sent`] hashes at once.
+const CHECK_STEP_BYTES: usize = 256 << 10;
 
 /// The runs of a store as of its last commit. They keep their disk space until they are sent or this is dropped.
 pub struct RunExport {
@@ -117,16 +120,44 @@ impl RunExport {
         self.files.select(positions);
     }
 
-    /// Returns the next `max_bytes` or fewer of the selected files, or `None` at the end. Blocks.
+    /// Reads the next bytes of one selected file, without verifying them. Returns their number, or 0 after the last
+    /// file. Blocks.
+    ///
+    /// # Errors
+    /// `Damaged` if a file is unreadable, which also marks the store as damaged. `Copy` or `Closed`.
+    pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, StoreError> {
+        self.shared.check_usable()?;
+        self.files.read(buffer).map_err(|error| export_error(&self.shared, error))
+    }
+
+    /// Verifies the files that were read. Call this after a rejection, so that a damaged file is not sent forever.
     ///
     /// # Errors
     /// `Damaged` if a file does not match its hash, which also marks the store as damaged. `Copy` or `Closed`.
-    pub fn next_chunk(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
-        self.shared.check_usable()?;
-        self.files.next_chunk(max_bytes).map_err(|error| match error {
-            RunError::Damaged(_) => self.shared.classify_error(error.into()),
-            error => StoreError::Copy(error.into()),
-        })
+    pub async fn check_sent(self) -> Result<(), StoreError> {
+        let RunExport { files, shared, .. } = self;
+        let lane = shared.lane(WorkClass::Copy);
+        let check = move |pace: &mut Pace| -> Result<(), StoreError> {
+            for mut file in files.into_sent().map(RunStream::new) {
+                while file
+                    .next_chunk(CHECK_STEP_BYTES)
+                    .map_err(|error| export_error(&shared, error))?
+                    .is_some()
+                {
+                    pace.step();
+                    shared.check_usable()?;
+                }
+            }
+            Ok(())
+        };
+        lane.run(check).await
+    }
+}
+
+fn export_error(shared: &Shared, error: RunError) -> StoreError {
+    match error {
+        RunError::Damaged(_) => shared.classify_error(error.into()),
+        error => StoreError::Copy(error.into()),
     }
 }
 

@@ -1,12 +1,16 @@
 //! File streaming: a snapshot is sent as its manifest and the bytes of its run files, without decoding any row.
 //!
-//! The sender pins the files, so it needs no copy and delays no flush. The receiver verifies each file's hash while it
-//! writes the file under a number of its own. Complete files are *staged*: they stay for some time, so that a repeated
+//! The sender pins the files, so it needs no copy and delays no flush. Only the receiver verifies each file's hash,
+//! while it writes the file under a number of its own. The sender looks for damage after a rejection.
+//!
+//! Complete files are *staged*: they stay for some time, so that a repeated
 //! transfer skips them. Finally the receiver writes a redb file with the manifest, whose renaming installs the snapshot.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +21,7 @@ use tokio::time::Instant;
 use nodenomad_machine::disk::DiskFile;
 use nodenomad_model::wire;
 use nodenomad_net::fault::ExtraBug;
-use nodenomad_runs::{HashCheck, Run, RunDescription, RunError, RunStream};
+use nodenomad_runs::{HashCheck, ReadMode, Run, RunDescription, RunError};
 
 use super::directory::{Reservation, RunDirectory};
 use super::engine::RunEngine;
@@ -44,7 +48,10 @@ struct SentManifest {
 /// The files of a snapshot that remain to be sent, in the order of their first appearance in the manifest.
 pub struct OutgoingFiles {
     waiting: VecDeque<Arc<Run>>,
-    current: Option<RunStream>,
+    /// The bytes of the first waiting file that have been read.
+    offset: u64,
+    /// The files that have been read completely. They are no longer pinned.
+    sent: Vec<Weak<Run>>,
 }
 
 /// The complete files of the last incoming snapshot, by hash.
@@ -70,7 +77,8 @@ struct IncomingFile {
     reservation: Reservation,
     file: Arc<dyn DiskFile>,
     check: HashCheck,
-    written_back: u64,
+    /// The range whose writeback was started last.
+    writing_back: Range<u64>,
 }
 
 impl OutgoingFiles {
@@ -80,10 +88,10 @@ impl OutgoingFiles {
         let sent =
             SentManifest { header: snapshot.header().clone(), state, partitions: manifest.to_stored() };
         let waiting = manifest.files().map(|one| one.file().clone()).collect();
-        (sent.encode_to_vec().into(), OutgoingFiles { waiting, current: None })
+        (sent.encode_to_vec().into(), OutgoingFiles { waiting, offset: 0, sent: Vec::new() })
     }
 
-    /// The size of the files that have not been started.
+    /// The size of the files that have not been read completely.
     pub fn waiting_bytes(&self) -> u64 {
         self.waiting.iter().map(|run| run.description().file_bytes).sum()
     }
@@ -95,18 +103,35 @@ impl OutgoingFiles {
         self.waiting = all.filter(|(position, _)| wanted.contains(position)).map(|(_, run)| run).collect();
     }
 
-    pub fn next_chunk(&mut self, max_bytes: usize) -> Result<Option<Bytes>, RunError> {
-        loop {
-            if let Some(current) = &mut self.current
-                && let Some(chunk) = current.next_chunk(max_bytes)?
-            {
-                return Ok(Some(chunk));
-            }
-            self.current = self.waiting.pop_front().map(RunStream::new);
-            if self.current.is_none() {
-                return Ok(None);
-            }
+    /// Reads the next bytes of one file, without verifying them. Returns their number, or 0 after the last file.
+    pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, RunError> {
+        let Some(run) = self.waiting.front() else { return Ok(0) };
+        let file_bytes = run.description().file_bytes;
+        let bytes = (file_bytes - self.offset).min(buffer.len() as u64) as usize;
+        run.read_into(self.offset, &mut buffer[..bytes], ReadMode::Bulk)?;
+        self.offset += bytes as u64;
+        if self.offset == file_bytes {
+            self.sent.push(Arc::downgrade(run));
+            self.waiting.pop_front();
+            self.offset = 0;
         }
+        Ok(bytes)
+    }
+
+    /// The files that have been read completely and that the store still uses, the last one first.
+    pub fn into_sent(self) -> impl Iterator<Item = Arc<Run>> {
+        self.sent.into_iter().rev().filter_map(|run| run.upgrade())
+    }
+}
+
+impl IncomingFile {
+    /// Starts the writeback of the bytes up to `end`, and waits only for the previous one. The device then works while
+    /// further bytes arrive, and a sync of the log queues behind two steps at most.
+    fn write_back(&mut self, end: u64) -> io::Result<()> {
+        let next = self.writing_back.end..end;
+        self.file.start_write_back(next.clone())?;
+        let previous = std::mem::replace(&mut self.writing_back, next);
+        if previous.is_empty() { Ok(()) } else { self.file.write_back(previous) }
     }
 }
 
@@ -177,9 +202,8 @@ impl IncomingFiles {
                 self.end_file(current)?;
                 continue;
             }
-            if end - current.written_back >= self.directory.layout.step_bytes {
-                current.file.write_back(current.written_back..end).map_err(RunError::Sync)?;
-                current.written_back = end;
+            if end - current.writing_back.end >= self.directory.layout.step_bytes {
+                current.write_back(end).map_err(RunError::Sync)?;
             }
             self.current = Some(current);
         }
@@ -206,7 +230,7 @@ impl IncomingFiles {
         let reservation = self.directory.reserve();
         let path = self.directory.path_of(reservation.number);
         let file = self.directory.disk.create_new(&path).map_err(RunError::Io)?;
-        Ok(IncomingFile { reservation, file, check: HashCheck::default(), written_back: 0 })
+        Ok(IncomingFile { reservation, file, check: HashCheck::default(), writing_back: 0..0 })
     }
 
     fn end_file(

@@ -241,8 +241,12 @@ impl SteppedCompaction {
 pub async fn receive_runs(mut export: RunExport, target: &Store) -> Result<PathBuf, StoreError> {
     let mut import = target.import_runs(&export.manifest).await?;
     export.select(&Vec::from_iter(import.missing().into_iter().map(|(position, _)| position)));
-    while let Some(chunk) = export.next_chunk(1500)? {
-        import.write(&chunk)?;
+    let mut buffer = [0; 1500];
+    while let bytes @ 1.. = export.read(&mut buffer)? {
+        match import.write(&buffer[..bytes]) {
+            Err(rejection @ StoreError::Mismatch(_)) => return export.check_sent().await.and(Err(rejection)),
+            written => written?,
+        }
     }
     let path = target.dir().join(format!("in{RECEIVED_SUFFIX}"));
     import.finish(&path)?;

@@ -297,7 +297,10 @@ async fn compact_during_a_split_and_a_merge() {
 /// The manifest and the files of a snapshot. Each file is one chunk.
 async fn exported_files(store: &Store) -> (Bytes, Vec<Bytes>) {
     let mut export = store.export_runs().await.unwrap();
-    let files = std::iter::from_fn(|| export.next_chunk(usize::MAX).unwrap()).collect();
+    let (mut files, mut buffer) = (Vec::new(), vec![0; export.file_bytes() as usize]);
+    while let bytes @ 1.. = export.read(&mut buffer).unwrap() {
+        files.push(Bytes::copy_from_slice(&buffer[..bytes]));
+    }
     (export.manifest, files)
 }
 
@@ -417,7 +420,7 @@ async fn corrupt_each_block() {
             "apply" => store.apply(log.entries[log.entries.len() - 1..].to_vec()).is_err(),
             "scrub" => is_damage(&store.scrub(runs).await),
             "compaction" => is_damage(&compact_fully(&store).await),
-            _ => is_damage(&store.export_runs().await.unwrap().next_chunk(usize::MAX)),
+            _ => is_damage(&send_snapshot(&store, &open(&RamDisk::default(), "target")).await),
         };
         assert!(is_reported && store.is_damaged() == (reader != "scrub"), "{reader}");
         assert_eq!(store.is_usable(), reader != "apply", "{reader}");

@@ -276,6 +276,10 @@ impl DiskFile for EncryptedFile {
         self.stored.write_back(HEADER_BYTES + bytes.start..HEADER_BYTES + bytes.end)
     }
 
+    fn start_write_back(&self, bytes: Range<u64>) -> io::Result<()> {
+        self.stored.start_write_back(HEADER_BYTES + bytes.start..HEADER_BYTES + bytes.end)
+    }
+
     fn drop_cache(&self, bytes: Range<u64>) {
         self.stored.drop_cache(HEADER_BYTES + bytes.start..HEADER_BYTES + bytes.end);
     }

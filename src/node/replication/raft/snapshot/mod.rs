@@ -19,8 +19,14 @@
 //! interrupted transfer can leave `incoming.received` behind; the next transfer or the next start removes it. The
 //! replica does not change before `install`, which is atomic.
 //!
+//! Snapshots have a connection of their own. Both nodes charge its CPU time to their copy class, in addition to that of
+//! the disk work, and the next disk step waits for the charges. Appends use other connections, and never wait for this.
+//!
 //! ## Invariants and what guards each
 //!
+//! - A sender finds the damage for which its snapshot was rejected: guarded by
+//!   `tests::rejection_reveals_a_damaged_file_of_the_sender`.
+//! - The copy class paces both ends of a transfer: guarded by `tests::transfer_waits_for_the_copy_class_of_each_node`.
 //! - A snapshot counts as received only if it is complete, matches the offer and is on disk: guarded by
 //!   `tests::received_runs_are_installed_durably`, `tests::runs_that_differ_from_the_offer_are_rejected`.
 //! - A snapshot that exceeds a size limit or the free disk space, or that is a B-tree file, is rejected: guarded by
@@ -54,12 +60,12 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::{FrameStream, open_stream};
-use nodenomad_net::transport::Class;
+use nodenomad_net::scheduler::WorkClass;
 use nodenomad_net::wire;
 use nodenomad_store::{DurableState, RECEIVED_SUFFIX, Store};
 
 use super::metrics::TransferMetrics;
-use super::rate_limit::RateLimiter;
+use super::rate_limit::{LeakyBucket, RateLimiter};
 use super::transfers::{OutgoingTransfers, TransferProgress};
 use super::types::{Vote, vote_to_wire};
 use runs::ManifestDigest;
@@ -121,7 +127,8 @@ impl<'a> SnapshotSender<'a> {
     /// Sends the store's durable state; returns the receiver's vote.
     pub async fn send(self, vote: &Vote) -> Result<Vote, TransferError> {
         let begin = Instant::now();
-        let sent = self.send_runs(vote).await;
+        let lane = self.store.lane(WorkClass::Copy);
+        let sent = lane.metered(Box::pin(self.send_runs(vote))).await;
         self.metrics.record(sent.is_ok(), sent.as_ref().map_or(0, |(_, bytes)| *bytes), begin.elapsed());
         sent.map(|(vote, _)| vote)
     }
@@ -134,8 +141,7 @@ impl<'a> SnapshotSender<'a> {
         let bytes = digest.bytes + export.file_bytes();
         let mut sender = self.open(self.offer(vote, &export.state, bytes, digest.encode())).await?;
         sender.advance(0);
-        runs::send(&mut sender, export).await?;
-        Ok((sender.finish().await?, bytes))
+        Ok((runs::send(&mut sender, export).await?, bytes))
     }
 
     fn offer(self, vote: &Vote, state: &DurableState, bytes: u64, digest: Bytes) -> wire::SnapshotOffer {
@@ -153,11 +159,20 @@ impl<'a> SnapshotSender<'a> {
     /// Opens a stream that starts with `offer`.
     async fn open(self, offer: wire::SnapshotOffer) -> Result<ChunkSender<'a>, TransferError> {
         let SnapshotSender { peers, store, transfers, rate_limiter, to, .. } = self;
-        let connection = peers.connection(to.node, Class::Bulk).await?;
+        let connection = peers.snapshot_connection(to.node).await?;
+        connection.charge_to(&store.lane(WorkClass::Copy));
         let head = offer.encode_to_vec().into();
         let stream = with_timeout(open_stream(&connection, kind::SNAPSHOT, head)).await??;
         let progress = TransferProgress { bytes: 0, total_bytes: offer.bytes };
-        Ok(ChunkSender { stream, store, transfers, rate_limiter, replica: to.replica, progress })
+        Ok(ChunkSender {
+            stream,
+            store,
+            transfers,
+            rate_limiter,
+            replica: to.replica,
+            progress,
+            bucket: LeakyBucket::default(),
+        })
     }
 }
 
@@ -205,7 +220,8 @@ pub async fn receive(
     if store.disk().exists(&path)? {
         store.disk().remove(&path)?;
     }
-    runs::receive(store, &path, (offer.bytes, digest), stream).await?;
+    let lane = store.lane(WorkClass::Copy);
+    lane.metered(Box::pin(runs::receive(store, &path, (offer.bytes, digest), stream))).await?;
     Ok(path)
 }
 

@@ -12,7 +12,8 @@
 //!
 //! A chunk is a frame of plain bytes, and an empty frame is a keep-alive. Chunks need no checksums: the offer has the
 //! hash of the manifest, and the manifest has the length and the hash of each file. The receiver's store keeps the
-//! complete files of an interrupted transfer for some time, so the next attempt skips them.
+//! complete files of an interrupted transfer for some time, so the next attempt skips them. The sender hashes the files
+//! only after a rejection, to find out whether its own replica is damaged.
 
 use std::io;
 use std::path::Path;
@@ -23,12 +24,14 @@ use prost::Message;
 
 use nodenomad_machine::disk::Disk;
 use nodenomad_net::rpc::FrameStream;
+use nodenomad_net::scheduler::WorkClass;
 use nodenomad_net::wire;
 use nodenomad_store::{RUN_SUFFIX, RunExport, RunImport, Store};
 
 use super::stream::{
-    ChunkSender, ChunkSink, ChunkSource, TransferError, next_frame, receive_all, require_space, with_timeout,
+    ChunkSender, ChunkSink, TransferError, next_frame, receive_all, require_space, with_timeout,
 };
+use crate::raft::types::Vote;
 
 /// Largest manifest accepted. A manifest includes the deduplication table and the locks of transactions. Memory is
 /// allocated only for the bytes that arrive.
@@ -53,9 +56,6 @@ pub(super) struct ManifestReply {
     pub missing: Vec<u64>,
 }
 
-/// The part of a manifest that remains to be sent.
-struct OutgoingManifest(Bytes);
-
 struct IncomingRuns {
     disk: Arc<dyn Disk>,
     import: RunImport,
@@ -78,19 +78,6 @@ impl ManifestDigest {
     }
 }
 
-impl ChunkSource for OutgoingManifest {
-    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, TransferError> {
-        let bytes = self.0.len().min(max_bytes);
-        Ok((bytes > 0).then(|| self.0.split_to(bytes)))
-    }
-}
-
-impl ChunkSource for RunExport {
-    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, TransferError> {
-        self.next_chunk(max_bytes).map_err(TransferError::Copy)
-    }
-}
-
 impl ChunkSink for IncomingRuns {
     fn write(&mut self, frame: Bytes) -> Result<(), TransferError> {
         // Concurrent transfers were admitted for the same free space, and writes use it too.
@@ -101,9 +88,11 @@ impl ChunkSink for IncomingRuns {
     }
 }
 
-/// Sends the manifest, and then the files that the receiver requests.
-pub(super) async fn send(sender: &mut ChunkSender<'_>, mut export: RunExport) -> Result<(), TransferError> {
-    sender.send_all(OutgoingManifest(std::mem::take(&mut export.manifest))).await?;
+/// Sends the manifest, and then the files that the receiver requests. Returns the receiver's vote.
+pub(super) async fn send(sender: &mut ChunkSender<'_>, mut export: RunExport) -> Result<Vote, TransferError> {
+    let manifest = std::mem::take(&mut export.manifest);
+    sender.send(&manifest).await?;
+    drop(manifest);
     let reply: ManifestReply = sender.response().await?;
     if let Some(failure) = reply.failure {
         return Err(TransferError::Refused(failure.message));
@@ -111,7 +100,32 @@ pub(super) async fn send(sender: &mut ChunkSender<'_>, mut export: RunExport) ->
     let all_bytes = export.file_bytes();
     export.select(&reply.missing.into_iter().map(|position| position as usize).collect::<Vec<_>>());
     sender.advance(all_bytes - export.file_bytes());
-    sender.send_all(export).await
+    let lane = sender.store.lane(WorkClass::Copy);
+    let mut buffer: Vec<u8> = Vec::new();
+    let sent = loop {
+        buffer.resize(sender.step_bytes().min(all_bytes as usize), 0);
+        let step = move || {
+            let read = export.read(&mut buffer);
+            (export, buffer, read)
+        };
+        let read;
+        (export, buffer, read) = lane.step(step).await;
+        let bytes = read.map_err(TransferError::Copy)?;
+        if bytes == 0 {
+            break sender.finish().await;
+        }
+        if let Err(error) = sender.send(&buffer[..bytes]).await {
+            break Err(error);
+        }
+    };
+    let error = match sent {
+        Ok(vote) => return Ok(vote),
+        Err(error) => sender.explain(error).await,
+    };
+    if matches!(error, TransferError::Refused(_)) {
+        export.check_sent().await.map_err(TransferError::Copy)?;
+    }
+    Err(error)
 }
 
 /// Receives the runs of an offer of `offered_bytes`, and durably writes their manifest to a redb file at `path`.
@@ -135,12 +149,13 @@ pub(super) async fn receive(
     let reply = ManifestReply { failure: None, missing: positions };
     with_timeout(stream.send(reply.encode_to_vec().into())).await??;
     let incoming = IncomingRuns { disk: store.disk().clone(), import, missing_bytes };
-    let incoming = receive_all(stream, store.exec(), incoming).await?;
+    let lane = store.lane(WorkClass::Copy);
+    let incoming = receive_all(stream, &lane, incoming).await?;
     if incoming.missing_bytes > 0 {
         return Err(TransferError::Malformed("fewer bytes than were requested"));
     }
     let path = path.to_owned();
-    store.exec().blocking(move || incoming.import.finish(&path)).await.map_err(TransferError::Import)
+    lane.step(move || incoming.import.finish(&path)).await.map_err(TransferError::Import)
 }
 
 /// Receives the manifest that `digest` describes.

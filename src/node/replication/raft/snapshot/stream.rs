@@ -1,21 +1,21 @@
 //! Pipelined streaming of a snapshot's chunks.
 //!
-//! The sender reads ahead and the receiver writes behind, so both disks work while the network does. Each side hands a
-//! batch of chunks to a blocking thread at a time, and buffers a bounded number of them. This module applies the rate
-//! limits, pauses and timeouts. It does not interpret chunks.
+//! Both sides do their disk work in steps of the node's copy class, which therefore paces the transfer. The transport's
+//! send buffer lets the sender read ahead, and a short queue lets the receiver write behind, so both disks work while the
+//! network does. This module applies the rate limits, pauses and timeouts. It does not interpret chunks.
 
 use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join, try_join};
+use futures_util::future::join;
 use prost::Message;
 use tokio::sync::mpsc;
 
 use nodenomad_machine::disk::Disk;
-use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::rpc::FrameStream;
+use nodenomad_net::scheduler::Lane;
 use nodenomad_net::wire;
 use nodenomad_store::{Store, StoreError};
 
@@ -36,9 +36,9 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The sender also allows time to verify and install the snapshot at this rate. A busy receiver is slow at that, and
 /// after a timeout it would receive the whole snapshot again, with the same result.
 const INSTALL_MIN_BYTES_PER_S: u64 = 1 << 20;
-/// Chunks that the sender reads at once. It holds at most three such batches.
-const READ_AHEAD_CHUNKS: usize = 8;
-/// Chunks that the receiver writes at once. It queues as many in the meantime.
+/// Chunks that the sender reads, or the receiver writes, in one step.
+const STEP_CHUNKS: usize = 4;
+/// Chunks that the receiver queues while it writes.
 const WRITE_BEHIND_CHUNKS: usize = 16;
 
 /// Why a snapshot transfer failed. The receiving replica is unchanged.
@@ -67,12 +67,6 @@ pub enum TransferError {
     TreeFile,
 }
 
-/// Produces the chunks that a sender sends.
-pub trait ChunkSource: Send + 'static {
-    /// Returns a chunk with the next `max_bytes` or fewer, or `None` at the end. Blocks.
-    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, TransferError>;
-}
-
 /// Consumes the frames that a receiver receives.
 pub trait ChunkSink: Send + 'static {
     /// Verifies and stores the next chunk, or ignores a keep-alive. Blocks.
@@ -88,28 +82,27 @@ pub struct ChunkSender<'a> {
     /// The receiving replica.
     pub replica: u64,
     pub progress: TransferProgress,
+    /// Applies the throttle of `transfers`.
+    pub bucket: LeakyBucket,
 }
 
 impl ChunkSender<'_> {
-    /// Sends all chunks of `source`.
-    pub async fn send_all(&mut self, source: impl ChunkSource) -> Result<(), TransferError> {
-        let (queue, mut batches) = mpsc::channel(1);
-        let read = read_ahead(source, *self.store.exec(), self.transfers, queue);
-        let send = async {
-            let bucket = LeakyBucket::default();
-            while let Some(batch) = batches.recv().await {
-                for frame in batch {
-                    let bytes = frame.len() as u64;
-                    self.wait_while_paused().await?;
-                    self.rate_limiter.admit(bytes).await;
-                    self.transfers.admit(self.replica, bytes, &bucket).await;
-                    with_timeout(self.stream.send(frame)).await??;
-                    self.advance(bytes);
-                }
-            }
-            Ok::<(), TransferError>(())
-        };
-        try_join(read, send).await.map(drop)
+    /// The number of bytes to read in the next step. A throttled transfer must not occupy a processor for long.
+    pub fn step_bytes(&self) -> usize {
+        self.chunk_bytes() * if self.transfers.is_throttled() { 1 } else { STEP_CHUNKS }
+    }
+
+    /// Sends `bytes` in chunks.
+    pub async fn send(&mut self, bytes: &[u8]) -> Result<(), TransferError> {
+        for chunk in bytes.chunks(self.chunk_bytes()) {
+            let bytes = chunk.len() as u64;
+            self.wait_while_paused().await?;
+            self.rate_limiter.admit(bytes).await;
+            self.transfers.admit(self.replica, bytes, &self.bucket).await;
+            with_timeout(self.stream.send_slice(chunk)).await??;
+            self.advance(bytes);
+        }
+        Ok(())
     }
 
     /// Reports `bytes` more as done.
@@ -131,7 +124,7 @@ impl ChunkSender<'_> {
     }
 
     /// Ends the stream, waits for the installation, and returns the receiver's vote.
-    pub async fn finish(mut self) -> Result<Vote, TransferError> {
+    pub async fn finish(&mut self) -> Result<Vote, TransferError> {
         with_timeout(self.stream.finish()).await??;
         let installation = installation_time(self.progress.total_bytes);
         let reply: wire::SnapshotReply = self.response_within(STALL_TIMEOUT + installation).await?;
@@ -140,6 +133,19 @@ impl ChunkSender<'_> {
             (None, Some(vote)) => Ok(vote_from_wire(&vote)),
             (None, None) => Err(TransferError::Malformed("the response contains no vote")),
         }
+    }
+
+    /// Returns the reason if `error` arose because the receiver has rejected the snapshot and stopped reading.
+    pub async fn explain(&mut self, error: TransferError) -> TransferError {
+        let TransferError::Stream(_) = error else { return error };
+        match self.response::<wire::SnapshotReply>().await {
+            Ok(wire::SnapshotReply { failure: Some(failure), .. }) => TransferError::Refused(failure.message),
+            _ => error,
+        }
+    }
+
+    fn chunk_bytes(&self) -> usize {
+        self.transfers.chunk_bytes(knob(Knob::SnapshotChunkBytes, CHUNK_BYTES))
     }
 
     async fn wait_while_paused(&mut self) -> Result<(), TransferError> {
@@ -161,36 +167,11 @@ pub fn installation_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes / INSTALL_MIN_BYTES_PER_S)
 }
 
-async fn read_ahead(
-    mut source: impl ChunkSource,
-    exec: Exec,
-    transfers: &OutgoingTransfers,
-    queue: mpsc::Sender<Vec<Bytes>>,
-) -> Result<(), TransferError> {
-    loop {
-        let max_bytes = transfers.chunk_bytes(knob(Knob::SnapshotChunkBytes, CHUNK_BYTES));
-        // A throttled transfer must not occupy a processor for long.
-        let chunks = if transfers.is_throttled() { 1 } else { READ_AHEAD_CHUNKS };
-        let read = move || {
-            let batch: Result<Vec<Bytes>, TransferError> =
-                std::iter::from_fn(|| source.read(max_bytes).transpose()).take(chunks).collect();
-            (source, batch)
-        };
-        let (rest, batch) = exec.blocking(read).await;
-        let batch = batch?;
-        let is_last = batch.len() < chunks;
-        if queue.send(batch).await.is_err() || is_last {
-            return Ok(());
-        }
-        source = rest;
-    }
-}
-
 /// Writes every frame up to the end of the stream to `sink`. If the stream fails, the frames that have arrived are
 /// written first.
 pub async fn receive_all<S: ChunkSink>(
     stream: &mut FrameStream,
-    exec: &Exec,
+    lane: &Lane,
     mut sink: S,
 ) -> Result<S, TransferError> {
     let (queue, mut frames) = mpsc::channel(WRITE_BEHIND_CHUNKS);
@@ -205,11 +186,11 @@ pub async fn receive_all<S: ChunkSink>(
     let write = async move {
         loop {
             let mut batch: Vec<Bytes> = Vec::new();
-            if frames.recv_many(&mut batch, WRITE_BEHIND_CHUNKS).await == 0 {
+            if frames.recv_many(&mut batch, STEP_CHUNKS).await == 0 {
                 return Ok::<S, TransferError>(sink);
             }
             let work = move || batch.into_iter().try_for_each(|frame| sink.write(frame)).map(|()| sink);
-            sink = exec.blocking(work).await?;
+            sink = lane.step(work).await?;
         }
     };
     // Not `try_join`, because no write may outlast this call and overlap with the next transfer.

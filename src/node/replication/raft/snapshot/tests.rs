@@ -15,9 +15,10 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Peer;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{ServeLimits, Service, serve};
+use nodenomad_net::scheduler::{CpuUsage, Scheduler};
 use nodenomad_net::transport::sim::SimNet;
-use nodenomad_net::transport::{Address, Connection, Transport};
-use nodenomad_store::{CommittedEntry, CommittedPayload, MemoryBudget, StoreError, StoreOptions};
+use nodenomad_net::transport::{Address, Class, Connection, Transport};
+use nodenomad_store::{CommittedEntry, CommittedPayload, MemoryBudget, RUN_SUFFIX, StoreError, StoreOptions};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
@@ -94,8 +95,9 @@ impl Service for Receiver {
     }
 }
 
-fn open(disk: &SimDisk) -> Store {
-    let options = StoreOptions::new(MemoryBudget::new(1 << 30));
+fn open(disk: &SimDisk, scheduler: Arc<Scheduler>) -> Store {
+    let mut options = StoreOptions::new(MemoryBudget::new(1 << 30));
+    options.scheduler = scheduler;
     Store::create_or_open(Arc::new(disk.clone()), Path::new(DIR), TARGET.shard, EXEC, options).unwrap()
 }
 
@@ -127,7 +129,10 @@ fn write(store: &Store, keys: Range<u64>, value_bytes: usize) {
 
 /// Creates a store with `flushes` flushes.
 async fn filled(disk: &SimDisk, flushes: u64) -> Store {
-    let store = open(disk);
+    fill(open(disk, Arc::default()), flushes).await
+}
+
+async fn fill(store: Store, flushes: u64) -> Store {
     let members = vec![log_wire::Member { replica: 1, node: 1 }];
     let configs = vec![log_wire::VoterSet { replicas: vec![1] }];
     apply(&store, CommittedPayload::Membership(log_wire::Membership { log_id: None, configs, members }));
@@ -143,8 +148,13 @@ async fn filled(disk: &SimDisk, flushes: u64) -> Store {
 impl Pair {
     /// The receiver has the sender's first flush.
     async fn new() -> Pair {
+        Pair::with_schedulers(Default::default()).await
+    }
+
+    async fn with_schedulers([sending, receiving]: [Arc<Scheduler>; 2]) -> Pair {
         let (source_disk, target_disk) = (SimDisk::new(), SimDisk::new());
-        let (source, target) = (filled(&source_disk, FLUSHES).await, filled(&target_disk, 1).await);
+        let source = fill(open(&source_disk, sending), FLUSHES).await;
+        let target = fill(open(&target_disk, receiving), 1).await;
         let net = SimNet::new(Rng::from_seed(1));
         let peers =
             Peers::new(Arc::new(net.transport("a:1", Peer::Node(NodeId(1)))), EXEC, Rng::from_seed(2));
@@ -212,8 +222,10 @@ impl Pair {
     /// A valid transfer of the sender's runs.
     async fn run_transfer(&self) -> RunTransfer {
         let mut export = self.source.export_runs().await.unwrap();
-        let files: Vec<Vec<u8>> =
-            std::iter::from_fn(|| export.next_chunk(usize::MAX).unwrap()).map(Vec::from).collect();
+        let (mut files, mut buffer) = (Vec::new(), vec![0; 2 * CHUNK_BYTES]);
+        while let bytes @ 1.. = export.read(&mut buffer).unwrap() {
+            files.push(buffer[..bytes].to_vec());
+        }
         assert_eq!(files.len() as u64, FLUSHES);
         let bytes = (export.manifest.len() + files.concat().len()) as u64;
         let digest = ManifestDigest::of(&export.manifest).encode();
@@ -226,7 +238,7 @@ impl Pair {
         let [(_, progress)] = self.transfers.progress()[..] else { panic!("there is one receiver") };
         assert_eq!((progress.bytes, self.metrics.bytes.get()), (progress.total_bytes, progress.total_bytes));
         let disk = self.target_disk.power_cut_with(PowerLoss::All, &Rng::from_seed(1));
-        let digest = open(&disk).digest().await.unwrap();
+        let digest = open(&disk, Arc::default()).digest().await.unwrap();
         assert_eq!((digest, digest.keys), (self.source.digest().await.unwrap(), FLUSHES * FLUSH_KEYS));
     }
 }
@@ -238,6 +250,48 @@ fn received_runs_are_installed_durably() {
         assert_eq!(pair.send().await.unwrap(), vote_from_wire(&VOTE));
         pair.assert_installed().await;
     });
+}
+
+#[test]
+fn rejection_reveals_a_damaged_file_of_the_sender() {
+    // With the rate limit, the receiver stops reading while the sender is still writing.
+    for (damaged, bytes_per_s) in
+        [(0, 0), (0, CHUNK_BYTES as u64), (FLUSHES as usize - 1, CHUNK_BYTES as u64)]
+    {
+        simulate(async {
+            let mut pair = Pair::new().await;
+            let settings = Settings { migration_bytes_per_s: bytes_per_s, ..Settings::default() };
+            pair.rate_limiter = RateLimiter::new(watch::channel(settings).1);
+            let mut names = pair.source_disk.list(Path::new(DIR)).unwrap();
+            names.retain(|name| name.ends_with(RUN_SUFFIX));
+            let file = pair.source_disk.open(&Path::new(DIR).join(&names[damaged]), false).unwrap();
+            file.write_at(5000, b"damage").unwrap();
+            let sent = pair.send().await;
+            let is_found = matches!(sent, Err(TransferError::Copy(StoreError::Damaged { .. })));
+            assert!(is_found && pair.source.is_damaged(), "file {damaged} of {names:?}: {sent:?}");
+            assert!(!pair.target.is_damaged());
+            assert_eq!(pair.target.digest().await.unwrap().keys, FLUSH_KEYS);
+        });
+    }
+}
+
+#[test]
+fn transfer_waits_for_the_copy_class_of_each_node() {
+    for busy in 0..2 {
+        simulate(async {
+            let schedulers: [Arc<Scheduler>; 2] = Default::default();
+            let pair = Pair::with_schedulers(schedulers.clone()).await;
+            // The cost of a connection. At a third of the node's capacity, it takes ten seconds.
+            schedulers[busy].lane(EXEC, WorkClass::Copy).charge(Duration::from_millis(10));
+            let usage = CpuUsage { capacity: 0.003, is_quota: true, used: 0.003, unused: 0.0 };
+            schedulers[busy].start(Box::new(move |_| usage));
+            sleep(Duration::from_secs(1)).await;
+            let begin = Instant::now();
+            pair.send().await.unwrap();
+            assert!((8..15).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
+            pair.assert_installed().await;
+        });
+    }
 }
 
 #[test]

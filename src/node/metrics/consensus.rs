@@ -28,8 +28,8 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Histogram,
         "nodenomad_raft_append_seconds",
-        "Round-trip time of an append request, including the follower's disk sync",
-        "check `nodenomad_wal_sync_seconds` on the followers, then the network",
+        "Round-trip time of an append request, including the follower's disk sync and write throttling",
+        "check `nodenomad_wal_sync_seconds` and `nodenomad_write_pace_seconds` on the followers, then the network",
         |scrape, out| out.value(&scrape.shards.raft_metrics().append_seconds),
     ),
     unlabeled(

@@ -28,7 +28,7 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Counter,
         "nodenomad_writes_throttled_total",
-        "Writes and commits that were delayed or refused so that flushes and compactions can keep up",
+        "Writes, commits and leaders' appends that were delayed or refused so that flushes and compactions can keep up",
         "rising for a long time: compare `nodenomad_memtable_bytes` with its limit, and check \
          `nodenomad_run_stack_depth`",
         |scrape, out| out.value(scrape.requests.memory.throttled_writes()),

@@ -65,7 +65,8 @@ impl NodeRequestHandler {
         use wire::append_reply::Body;
         let message = body.and_then(|body| wire::Append::decode(body).ok());
         let received = message.as_ref().filter(|message| !message.entries.is_empty()).map(|_| Instant::now());
-        let body = match self.try_append(message).await {
+        let mut respond_at = None;
+        let body = match self.try_append(message, &mut respond_at).await {
             Ok(AppendEntriesResponse::Success) => Body::Success(true),
             Ok(AppendEntriesResponse::PartialSuccess(up_to)) => {
                 Body::Partial(wire::PartialSuccess { up_to: up_to.as_ref().map(log_id_to_wire) })
@@ -75,6 +76,10 @@ impl NodeRequestHandler {
             Err(failure) => Body::Failure(failure),
         };
         let took = received.filter(|_| matches!(body, Body::Success(_))).map(|received| received.elapsed());
+        // Backpressure begins after the measurement, because it says nothing about the disk.
+        if let Some(at) = respond_at.filter(|_| took.is_some()) {
+            tokio::time::sleep_until(at).await;
+        }
         let durable_us = took.map_or(0, |took| u32::try_from(took.as_micros()).unwrap_or(u32::MAX));
         let (reply, timing) = (wire::AppendReply { body: Some(body) }, wire::AppendTiming { durable_us });
         let mut response = Vec::with_capacity(reply.encoded_len() + timing.encoded_len());
@@ -82,9 +87,11 @@ impl NodeRequestHandler {
         response.into()
     }
 
+    /// Sets `respond_at` if the node throttles the append's writes.
     async fn try_append(
         &self,
         message: Option<wire::Append>,
+        respond_at: &mut Option<Instant>,
     ) -> Result<AppendEntriesResponse<nodenomad_replication::raft::types::Types>, Refused> {
         let message = message.ok_or_else(|| self.malformed("cannot be decoded"))?;
         let replica = self.wait_for_replica(message.shard, message.replica).await?;
@@ -99,6 +106,8 @@ impl NodeRequestHandler {
             entries: entries.map_err(|error| self.malformed(&error.to_string()))?,
             leader_commit: message.committed.as_ref().map(log_id_from_wire),
         };
+        let wait = replica.group.throttle_append(&request.entries);
+        *respond_at = (!wait.is_zero()).then(|| Instant::now() + wait);
         let response = replica.group.handle_append(request).await;
         response.map_err(|error| match error {
             AppendError::NoSpace(_) => refused(PeerFailureCode::PeerFull, error),

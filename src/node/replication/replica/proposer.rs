@@ -160,7 +160,7 @@ impl Proposer {
     }
 
     /// Proposes independent writes and returns their outcomes, in order. Each is a job of its own, so the limits of the
-    /// queue and of an entry apply as usual.
+    /// queue and of an entry apply as usual, and they can be applied in any order.
     pub async fn write_each(&self, writes: Vec<Write>) -> Vec<Result<Outcome, WriteError>> {
         stages::update(|timeline| timeline.reach(Milestone::Queued, Instant::now()));
         let enqueue = |write| {

@@ -42,6 +42,9 @@ const FLOOR_PERCENT: u64 = 75;
 const KEY_OVERHEAD_BYTES: u64 = 264;
 /// A write takes at most the budget divided by this in tokens, so that a few large writes cannot lock out all others.
 const WRITE_COST_DIVISOR: u64 = 32;
+/// The longest delay of a follower's response. It is well within the timeout of an append and the leader's lease. It is
+/// also below the longest wait of the node's own writes, which the other leaders therefore cannot lock out.
+const APPEND_DELAY_MAX: Duration = Duration::from_millis(400);
 /// With this many runs in a stack, writes are throttled.
 const STACK_THROTTLE_RUNS: u64 = 12;
 /// With this many runs in a stack, a replica applies no entries until a compaction finishes.
@@ -150,11 +153,23 @@ impl MemoryBudget {
     /// A wait takes at most half of the time until `deadline`, because a write that times out has an unknown outcome.
     pub fn admit(&self, keys: usize, bytes: usize, deadline: Instant) -> Option<Duration> {
         let Some(pressure) = self.pressure() else { return Some(Duration::ZERO) };
-        let cost =
-            (bytes as u64 + keys as u64 * KEY_OVERHEAD_BYTES).min(self.limit_bytes() / WRITE_COST_DIVISOR);
         let mut throttle = self.throttle.lock();
         let now = Instant::now();
-        throttle.take(now, pressure, cost, deadline.duration_since(now) / 2)
+        throttle.take(now, pressure, self.cost(keys, bytes), deadline.duration_since(now) / 2)
+    }
+
+    /// Returns how long a follower must delay its response to an append, which it cannot refuse. `size` returns the
+    /// keys and bytes that the append writes, and is called only under pressure.
+    pub fn admit_replicated(&self, size: impl FnOnce() -> (usize, usize)) -> Duration {
+        let Some(pressure) = self.pressure() else { return Duration::ZERO };
+        let (keys @ 1.., bytes) = size() else { return Duration::ZERO };
+        let wait =
+            self.throttle.lock().take(Instant::now(), pressure, self.cost(keys, bytes), APPEND_DELAY_MAX);
+        wait.unwrap_or(APPEND_DELAY_MAX)
+    }
+
+    fn cost(&self, keys: usize, bytes: usize) -> u64 {
+        (bytes as u64 + keys as u64 * KEY_OVERHEAD_BYTES).min(self.limit_bytes() / WRITE_COST_DIVISOR)
     }
 
     /// Records how long a flush of `bytes` of memory took without its pauses, which determines the rate of throttled
@@ -245,6 +260,19 @@ mod tests {
         for _ in 0..100 {
             assert_eq!(budget.admit(1, 16 * MIB, Instant::now()), Some(Duration::ZERO));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn appends_are_delayed_within_a_bound_and_leave_tokens_for_own_writes() {
+        let budget = budget(128);
+        assert_eq!(budget.admit_replicated(|| unreachable!("there is no pressure")), Duration::ZERO);
+        // At this pressure, the rate is 1 MiB/s.
+        budget.set_stack_depth(STACK_MAX_RUNS);
+        let append = || budget.admit_replicated(|| (1, MIB / 4 - KEY_OVERHEAD_BYTES as usize)).as_millis();
+        assert_eq!([(); 5].map(|()| append()), [0, 250, 400, 400, 400]);
+        assert_eq!(budget.admit_replicated(|| (0, 100)), Duration::ZERO, "an append without writes");
+        let own = budget.admit(1, 100, Instant::now() + Duration::from_secs(10));
+        assert_eq!(own, Some(Duration::from_millis(500)));
     }
 
     /// A node that flushes its largest memtable, and compacts one run at a time.

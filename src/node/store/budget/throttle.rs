@@ -3,7 +3,7 @@
 //! Tokens are bytes of memtable memory. The bucket refills at the measured *drain rate* of flushes, reduced by the
 //! *pressure*, which grows from 0 to 1 as the memtables or the stacks of runs approach their hard limits. The pressure
 //! therefore settles where the admitted writes match what the node can sustain. This feedback also corrects for what
-//! the bucket does not see: entries from other leaders, and compactions that are slower than flushes.
+//! the bucket does not see, such as compactions that are slower than flushes.
 //!
 //! A write waits for the debt of the writes before it, and then adds its own. A write of any size thus gets its turn.
 //!

@@ -266,6 +266,13 @@ impl Group {
         self.log.entry_tracker()
     }
 
+    /// Waits until every entry that the proposer has in flight has its position in the log.
+    pub async fn wait_until_appended(&self) {
+        let mut last_appended = self.log.last_appended();
+        // The sender lives as long as the log.
+        let _ = last_appended.wait_for(|_| self.entry_tracker().are_all_appended()).await;
+    }
+
     /// Lets the proposer announce an entry that can carry a commit index update.
     pub fn next_entry(&self) -> &NextEntry {
         &self.core.network().next_entry

@@ -1,5 +1,7 @@
 //! A semaphore whose waiters take turns by caller, in the order of [`FairQueue`].
 //!
+//! A permit can take several slots. It is granted as soon as one is free, so a large request cannot starve.
+//!
 //! Taking a free permit costs one lock and no allocation. The semaphore does not bound the number of waiters; the
 //! check that is passed to [`FairSemaphore::request`] can.
 //!
@@ -11,6 +13,8 @@
 //!   `tests::light_callers_use_the_reserve_and_delay_no_waiter`.
 //! - One user cannot take the whole reserve: guarded by `tests::one_user_gets_half_of_the_reserve`.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -27,37 +31,49 @@ struct State {
     limit: usize,
     /// The number of further permits for light callers.
     reserve: usize,
-    /// All permits in use, including those from the reserve.
+    /// All slots in use, including one for each permit from the reserve.
     running: usize,
     /// The user of each permit in use that is from the reserve.
     reserved: Vec<u64>,
     queue: FairQueue<Waiter>,
+    /// The slots of the permits that wait or have waited, by user and connection.
+    queued_slots: BTreeMap<(u64, u64), usize>,
 }
 
 struct Waiter {
-    /// Receives the number of other permits that are in use.
+    /// Receives the number of other slots that are in use.
     granted: oneshot::Sender<usize>,
+    slots: usize,
     stale_at: Option<Instant>,
 }
 
 /// A permit, or a place in the queue for one. Dropping it gives up either.
 pub struct Permit {
     semaphore: Arc<FairSemaphore>,
-    waiting: Option<(CallerId, u64, oneshot::Receiver<usize>)>,
+    slots: usize,
+    origin: Origin,
+    /// The ticket in the queue, and the signal of the turn.
+    waiting: Option<(u64, oneshot::Receiver<usize>)>,
     others_running: usize,
-    /// The user, if the permit is from the reserve.
-    reserved_for: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum Origin {
+    Free,
+    Queue(CallerId),
+    Reserve { user: u64 },
 }
 
 impl FairSemaphore {
-    /// Creates a semaphore with `limit` permits and no reserve.
+    /// Creates a semaphore with `limit` slots and no reserve.
     pub fn new(limit: usize) -> Arc<FairSemaphore> {
         FairSemaphore::with_reserve(limit, 0)
     }
 
     /// A semaphore with `reserve` further permits, which a caller that [`is_light`] gets without waiting.
     pub fn with_reserve(limit: usize, reserve: usize) -> Arc<FairSemaphore> {
-        let state = State { limit, reserve, running: 0, reserved: Vec::new(), queue: FairQueue::default() };
+        let (queue, queued_slots) = (FairQueue::default(), BTreeMap::new());
+        let state = State { limit, reserve, running: 0, reserved: Vec::new(), queue, queued_slots };
         Arc::new(FairSemaphore(Mutex::new(state)))
     }
 
@@ -65,37 +81,46 @@ impl FairSemaphore {
     /// From `stale_at` on, newer requests of the same caller go first.
     pub fn request<E>(
         self: &Arc<Self>,
+        mut slots: usize,
         caller: impl FnOnce() -> CallerId,
         stale_at: Option<Instant>,
         check: impl FnOnce(Load) -> Result<(), E>,
     ) -> Result<Permit, E> {
         let mut state = self.0.lock();
         let running = state.running;
-        let permit = |waiting, reserved_for| Permit {
+        let permit = |slots, origin, waiting| Permit {
             semaphore: Arc::clone(self),
+            slots,
+            origin,
             waiting,
             others_running: running,
-            reserved_for,
         };
-        let mut reserved_for = None;
+        let mut origin = Origin::Free;
         if state.is_full() {
             let caller = caller();
             let position = state.queue.position(caller);
-            if !state.has_reserve_for(caller.user) || !is_light(caller.class, position, state.queue.len()) {
+            let connection = (caller.user, caller.connection);
+            let own_slots = state.queued_slots.get(&connection).copied().unwrap_or(0);
+            if !is_light(caller.class, position, state.queue.len(), own_slots)
+                || !state.has_reserve_for(caller.user)
+            {
                 check(Load { running, position: Some(position) })?;
                 let (granted, receiver) = oneshot::channel();
-                let ticket = state.queue.push(caller, Waiter { granted, stale_at });
-                return Ok(permit(Some((caller, ticket, receiver)), None));
+                let ticket = state.queue.push(caller, Waiter { granted, slots, stale_at });
+                state.queued_slots.insert(connection, own_slots + slots);
+                return Ok(permit(slots, Origin::Queue(caller), Some((ticket, receiver))));
             }
-            reserved_for = Some(caller.user);
+            (slots, origin) = (1, Origin::Reserve { user: caller.user });
         }
         check(Load { running, position: None })?;
-        state.running += 1;
-        state.reserved.extend(reserved_for);
-        Ok(permit(None, reserved_for))
+        state.running += slots;
+        if let Origin::Reserve { user } = origin {
+            state.reserved.push(user);
+        }
+        Ok(permit(slots, origin, None))
     }
 
-    /// Takes a free permit, unless `check` returns false. Neither waits nor uses the reserve.
+    /// Takes a free slot, unless `check` returns false. Neither waits nor uses the reserve.
     pub fn try_acquire(self: &Arc<Self>, check: impl FnOnce(Load) -> bool) -> Option<Permit> {
         let mut state = self.0.lock();
         let running = state.running;
@@ -105,9 +130,10 @@ impl FairSemaphore {
         state.running += 1;
         Some(Permit {
             semaphore: Arc::clone(self),
+            slots: 1,
+            origin: Origin::Free,
             waiting: None,
             others_running: running,
-            reserved_for: None,
         })
     }
 
@@ -116,17 +142,17 @@ impl FairSemaphore {
     pub async fn acquire(self: &Arc<Self>, caller: CallerId, deadline: Instant) -> Permit {
         let now = Instant::now();
         let stale_at = now + deadline.saturating_duration_since(now) / 2;
-        let Ok(mut permit) = self.request(|| caller, Some(stale_at), |_| Ok::<(), Infallible>(()));
+        let Ok(mut permit) = self.request(1, || caller, Some(stale_at), |_| Ok::<(), Infallible>(()));
         permit.granted().await;
         permit
     }
 
-    /// The number of permits in use.
+    /// The number of slots in use.
     pub fn running(&self) -> usize {
         self.0.lock().running
     }
 
-    /// Changes the number of permits. Permits that are in use stay valid.
+    /// Changes the number of slots. Permits that are in use stay valid.
     pub fn set_limit(&self, limit: usize) {
         let mut state = self.0.lock();
         state.limit = limit;
@@ -152,7 +178,7 @@ impl State {
         {
             // A permit leaves the queue before it drops its receiver, so this cannot fail.
             let _ = waiter.granted.send(self.running);
-            self.running += 1;
+            self.running += waiter.slots;
         }
     }
 }
@@ -165,18 +191,23 @@ impl Permit {
 
     /// Whether the permit is from the reserve for light callers.
     pub fn is_reserved(&self) -> bool {
-        self.reserved_for.is_some()
+        matches!(self.origin, Origin::Reserve { .. })
+    }
+
+    /// The number of slots that the permit takes.
+    pub fn slots(&self) -> usize {
+        self.slots
     }
 
     /// Waits for this request's turn. Can be cancelled and called again.
     pub async fn granted(&mut self) {
-        if let Some((_, _, receiver)) = &mut self.waiting {
+        if let Some((_, receiver)) = &mut self.waiting {
             self.others_running = receiver.await.expect("a waiter leaves the queue only with a permit");
             self.waiting = None;
         }
     }
 
-    /// How many other permits were in use when this one was granted.
+    /// How many other slots were in use when this one was granted.
     pub fn others_running(&self) -> usize {
         self.others_running
     }
@@ -190,15 +221,31 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut state = self.semaphore.0.lock();
-        let dequeued =
-            self.waiting.as_ref().and_then(|(caller, ticket, _)| state.queue.remove(*caller, *ticket));
-        if dequeued.is_none() {
-            state.running -= 1;
-            if let Some(index) = state.reserved.iter().position(|user| Some(*user) == self.reserved_for) {
-                state.reserved.swap_remove(index);
+        match self.origin {
+            Origin::Free => {}
+            Origin::Queue(caller) => {
+                if let Entry::Occupied(mut own) = state.queued_slots.entry((caller.user, caller.connection)) {
+                    *own.get_mut() -= self.slots;
+                    if *own.get() == 0 {
+                        own.remove();
+                    }
+                }
+                if self
+                    .waiting
+                    .as_ref()
+                    .is_some_and(|(ticket, _)| state.queue.remove(caller, *ticket).is_some())
+                {
+                    return;
+                }
             }
-            state.grant();
+            Origin::Reserve { user } => {
+                if let Some(index) = state.reserved.iter().position(|holder| *holder == user) {
+                    state.reserved.swap_remove(index);
+                }
+            }
         }
+        state.running -= self.slots;
+        state.grant();
     }
 }
 
@@ -209,7 +256,13 @@ mod tests {
     use super::*;
 
     fn request(semaphore: &Arc<FairSemaphore>, user: u64) -> Permit {
-        semaphore.request(|| CallerId { user, ..CallerId::default() }, None, |_| Ok::<(), ()>(())).unwrap()
+        request_slots(semaphore, user, 1)
+    }
+
+    fn request_slots(semaphore: &Arc<FairSemaphore>, user: u64, slots: usize) -> Permit {
+        semaphore
+            .request(slots, || CallerId { user, ..CallerId::default() }, None, |_| Ok::<(), ()>(()))
+            .unwrap()
     }
 
     fn is_granted(permit: &mut Permit) -> bool {
@@ -225,7 +278,7 @@ mod tests {
         drop(unaware);
         assert!(is_granted(&mut last));
         drop(last);
-        assert!(semaphore.request(CallerId::default, None, |_| Err(())).is_err());
+        assert!(semaphore.request(1, CallerId::default, None, |_| Err(())).is_err());
         assert!(!request(&semaphore, 5).is_waiting(), "a refused request takes no permit");
     }
 
@@ -245,12 +298,27 @@ mod tests {
     }
 
     #[test]
+    fn a_large_request_starts_on_one_free_slot_and_makes_its_caller_heavy() {
+        let semaphore = FairSemaphore::with_reserve(4, 4);
+        let first = request_slots(&semaphore, 1, 4);
+        let mut large = request_slots(&semaphore, 1, 10);
+        let mut backlog: Vec<Permit> = (0..100).map(|_| request(&semaphore, 2)).collect();
+        drop(first);
+        assert!(is_granted(&mut large) && !is_granted(&mut backlog[0]) && semaphore.running() == 10);
+        assert!(request(&semaphore, 1).is_waiting() && request_slots(&semaphore, 3, 10).is_reserved());
+        drop(large);
+        assert!(semaphore.running() == 4 && request(&semaphore, 1).is_reserved());
+        drop(backlog);
+        assert!(semaphore.running() == 0 && semaphore.0.lock().queued_slots.is_empty());
+    }
+
+    #[test]
     fn one_user_gets_half_of_the_reserve() {
         let semaphore = FairSemaphore::with_reserve(1, 4);
         let _backlog: Vec<Permit> = (0..100).map(|_| request(&semaphore, 1)).collect();
         let on_connection = |connection| {
             let caller = || CallerId { user: 1, connection, ..CallerId::default() };
-            semaphore.request(caller, None, |_| Ok::<(), Infallible>(())).unwrap()
+            semaphore.request(1, caller, None, |_| Ok::<(), Infallible>(())).unwrap()
         };
         let burst = [7, 7, 8].map(on_connection);
         assert_eq!(burst.each_ref().map(Permit::is_reserved), [true, true, false]);

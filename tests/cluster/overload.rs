@@ -1,4 +1,4 @@
-//! Admission control under open-loop load.
+//! Admission control and backpressure under load.
 //!
 //! The simulation has no CPU time, so a shard's capacity is fixed in another way: a log entry takes one round trip of
 //! 100 ms and holds at most 64 writes. `benches/overload.rs` overloads real processors.
@@ -11,9 +11,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::{Host, ReadPurpose};
+use nodenomad_model::id::ShardId;
 use nodenomad_model::reason::Reason;
-use nodenomad_model::requests::admission::CONCURRENCY_MIN;
-use nodenomad_model::wire::Write;
+use nodenomad_model::requests::admission::{CONCURRENCY_MIN, SLOT_BYTES};
+use nodenomad_model::wire::{Write, outcome};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{FailureCode, Request, RequestContext, WriteRequest, reply, request};
@@ -21,9 +22,15 @@ use nodenomad_simulation::{World, for_seeds, wire_client};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, interval, sleep};
 
+use crate::slow_requests;
+use crate::storage::metric;
+
 const ONE_WAY: Duration = Duration::from_millis(50);
 const ENTRY_WRITES: usize = 64;
 const SECOND: Duration = Duration::from_secs(1);
+const MS: Duration = Duration::from_millis(1);
+/// The shard of the keys that begin with a slash.
+const SHARD: ShardId = ShardId(1);
 
 /// Ends the capacity limit when dropped.
 struct Capacity;
@@ -46,6 +53,36 @@ async fn start(world: &World) -> (Client, Capacity) {
 
 async fn put(client: &Client, n: usize) -> bool {
     client.put(format!("/{}", n % 50).as_bytes(), "v").await.is_ok()
+}
+
+/// Starts three nodes on short links, with so much memory that they neither flush nor throttle. The first leads all
+/// shards, and logs every slow request.
+async fn start_nearby(world: &World) -> Client {
+    world.on_new_machine(|machine| machine.memtable_bytes.set(256 << 20));
+    world.segment_bytes.set(16 << 20);
+    let client = slow_requests::start(world, 100).await;
+    world.pin_leaders(&client).await;
+    world.net.set_latency(3 * MS, 3 * MS);
+    sleep(SECOND).await;
+    client
+}
+
+/// Puts a value from inside the leader, so that no client slows down. Returns the latency.
+async fn put_as(world: &World, user: u64, value_bytes: usize) -> Duration {
+    let epoch = world.replica(0, SHARD).unwrap().store.state(|state| state.epoch);
+    let operations = vec![wire_client::put("/0", &"v".repeat(value_bytes))];
+    let write = Some(Write { operations, epoch, ..Write::default() });
+    let body = Some(request::Body::Write(WriteRequest { shard: SHARD.0, write }));
+    let request = Request { timeout_ms: 60_000, body, ..Request::default() };
+    let context = RequestContext { user, connection: user, ..RequestContext::default() };
+    let begin = Instant::now();
+    let served = world
+        .machine(0)
+        .spawn(|node| node.requests.clone().serve_in_process(node.member.node, request, context));
+    let reply = served.await.unwrap().body;
+    let Some(reply::Body::Write(written)) = &reply else { panic!("{reply:?}") };
+    assert!(matches!(written.kind, Some(outcome::Kind::Applied(_))), "{written:?}");
+    begin.elapsed()
 }
 
 /// The longest latency of sequential puts over `duration`. All must succeed.
@@ -111,7 +148,6 @@ fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
     });
 }
 
-/// The requests come from inside the leader, so that no client slows down.
 #[test]
 fn a_light_caller_skips_the_queue_and_halves_the_running_writes() {
     for_seeds("a_light_caller_skips_the_queue_and_halves_the_running_writes", [1], |world| async move {
@@ -120,22 +156,7 @@ fn a_light_caller_skips_the_queue_and_halves_the_running_writes() {
         let (client, _capacity) = start(&world).await;
         world.pin_leaders(&client).await;
         arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::ProposalWrites, SMALL_ENTRY));
-        let map = client.newest_map().await.unwrap();
-        let route = map.route(&wire_client::key("/0")).unwrap();
-        let put_as = async |user: u64| {
-            let operations = vec![wire_client::put("/0", "v")];
-            let write = Write { operations, epoch: route.epoch, ..Write::default() };
-            let body = Some(request::Body::Write(WriteRequest { shard: route.shard.0, write: Some(write) }));
-            let request = Request { timeout_ms: 60_000, body, ..Request::default() };
-            let context = RequestContext { user, connection: user, ..RequestContext::default() };
-            let begin = Instant::now();
-            let served = world
-                .machine(0)
-                .spawn(|node| node.requests.clone().serve_in_process(node.member.node, request, context));
-            let reply = served.await.unwrap().body;
-            assert!(matches!(reply, Some(reply::Body::Write(_))), "{reply:?}");
-            begin.elapsed()
-        };
+        let put_as = async |user: u64| put_as(&world, user, 1).await;
         // The leader needs these writes to learn the unloaded latency, which is that of one entry.
         let mut entry = Duration::ZERO;
         for _ in 0..40 {
@@ -164,11 +185,128 @@ fn a_light_caller_skips_the_queue_and_halves_the_running_writes() {
             let shared = written.get() - before;
             println!("{alone} writes alone and {shared} shared; {entry:?} became {latencies:?} and {last:?}");
             assert!(shared >= alone * 9 / 10, "{alone} writes became {shared}");
-            let entries_of_full_limit = (CONCURRENCY_MIN / SMALL_ENTRY) as u32;
-            assert!(last <= entry * entries_of_full_limit * 3 / 4, "{entry:?} became {last:?}");
+            assert!(last <= 3 * entry, "{entry:?} became {last:?}");
+            let half_of_the_limit = world.replica(0, SHARD).unwrap().write_gate.entry_writes_max();
+            assert_eq!(half_of_the_limit, Some(CONCURRENCY_MIN / 4));
             is_done.set(true);
         };
         tokio::join!(biased; flood, measure);
+    });
+}
+
+/// The followers' bandwidth gives each write a cost, so a full entry takes about three times as long as a small one.
+#[test]
+fn a_light_callers_entry_overlaps_the_full_entry_in_flight() {
+    for_seeds("a_light_callers_entry_overlaps_the_full_entry_in_flight", [1], |world| async move {
+        const VALUE_BYTES: usize = 500;
+        const WINDOW: Duration = Duration::from_millis(800);
+        let (heavy, light) = (1, 2);
+        let _client = start_nearby(&world).await;
+        (1..3).for_each(|n| world.net.limit_inbound(&world.machine(n).address, 4_000_000));
+        let mut usual = Duration::ZERO;
+        for _ in 0..40 {
+            usual = put_as(&world, light, VALUE_BYTES).await;
+        }
+        let (written, is_done) = (Cell::new(0_u32), Cell::new(false));
+        let flood = join_all((0..CONCURRENCY_MIN + 200).map(async |_| {
+            while !is_done.get() {
+                put_as(&world, heavy, VALUE_BYTES).await;
+                written.set(written.get() + 1);
+            }
+        }));
+        let measure = async {
+            sleep(WINDOW / 4).await;
+            written.set(0);
+            sleep(WINDOW).await;
+            let alone = written.get();
+            // The entries become equal after the first light write.
+            put_as(&world, light, VALUE_BYTES).await;
+            sleep(WINDOW / 8).await;
+            written.set(0);
+            let (began, mut latencies) = (Instant::now(), Vec::new());
+            while began.elapsed() < WINDOW {
+                sleep(world.random_duration_ms(0, 20)).await;
+                latencies.push(put_as(&world, light, VALUE_BYTES).await);
+            }
+            let shared = f64::from(written.get()) * WINDOW.div_duration_f64(began.elapsed());
+            is_done.set(true);
+            let full_entry = WINDOW * (CONCURRENCY_MIN / 2) as u32 / alone;
+            let report =
+                format!("{alone} writes became {shared}; {usual:?} became {latencies:?}; {full_entry:?}");
+            println!("{report}");
+            let slowest = latencies.into_iter().max().unwrap();
+            assert!(slowest <= 4 * usual && slowest <= full_entry * 5 / 4, "{report}");
+            assert!(shared >= f64::from(alone) * 0.9, "{report}");
+        };
+        tokio::join!(biased; flood, measure);
+    });
+}
+
+#[test]
+fn large_writes_form_small_entries() {
+    for_seeds("large_writes_form_small_entries", [1], |world| async move {
+        const VALUE_BYTES: usize = 16 << 10;
+        let _client = start_nearby(&world).await;
+        let entries = || metric(&world, 0, "nodenomad_raft_entry_writes_count");
+        let before = entries();
+        let flood = join_all((0..CONCURRENCY_MIN).map(|_| put_as(&world, 1, VALUE_BYTES)));
+        let waiting = async {
+            sleep(MS).await;
+            world.machine(0).node().requests.admission.waiting()
+        };
+        let running = CONCURRENCY_MIN - tokio::join!(biased; flood, waiting).1;
+        assert!(
+            running >= 32 && running * VALUE_BYTES <= CONCURRENCY_MIN * SLOT_BYTES,
+            "{running} writes ran"
+        );
+        assert!(entries() - before >= 4, "4 MiB took {} entries", entries() - before);
+    });
+}
+
+#[test]
+fn a_quorum_of_throttled_followers_slows_only_the_writes() {
+    for_seeds("a_quorum_of_throttled_followers_slows_only_the_writes", [1], |world| async move {
+        let client = start_nearby(&world).await;
+        let terms = world.terms(&[ShardId::META, SHARD]);
+        // These followers admit 1 MiB/s. Their compactors would correct the depth.
+        let throttle = async |followers: &[usize]| loop {
+            followers.iter().for_each(|n| world.machine(*n).node().requests.memory.set_stack_depth(24));
+            sleep(MS).await;
+        };
+        let write_4_mib = async || {
+            let began = Instant::now();
+            let writer = async |_| {
+                for _ in 0..16 {
+                    put_as(&world, 1, 16 << 10).await;
+                }
+            };
+            join_all((0..16).map(writer)).await;
+            began.elapsed()
+        };
+        let probes = async {
+            for round in 0..10 {
+                sleep(200 * MS).await;
+                let began = Instant::now();
+                client.get(b"/0").await.unwrap();
+                let read = began.elapsed();
+                world.configure(&client, "slow_ms", &(90 + round).to_string()).await;
+                let both = began.elapsed();
+                assert!(both < 100 * MS, "a read took {read:?}, and with a setting {both:?}");
+            }
+        };
+        let throttled = async { tokio::join!(biased; write_4_mib(), probes).0 };
+        let with_both =
+            tokio::select! { biased; took = throttled => took, _ = throttle(&[1, 2]) => unreachable!() };
+        assert!((3 * SECOND..6 * SECOND).contains(&with_both), "4 MiB took {with_both:?}");
+        let records = slow_requests::records(&world, &client).await;
+        let slowest_sync_us = records.iter().map(|record| record.follower_fsync_us).max();
+        assert!(slowest_sync_us.is_some_and(|us| us < 20_000), "no disk is slow: {slowest_sync_us:?}");
+
+        world.machine(1).node().requests.memory.set_stack_depth(0);
+        let with_one =
+            tokio::select! { biased; took = write_4_mib() => took, _ = throttle(&[2]) => unreachable!() };
+        assert!(with_one < SECOND, "the quorum ignores one follower, but 4 MiB took {with_one:?}");
+        assert_eq!(world.terms(&[ShardId::META, SHARD]), terms);
     });
 }
 

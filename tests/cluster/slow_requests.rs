@@ -15,7 +15,7 @@ const DELAY: Duration = Duration::from_millis(150);
 const TRACE: TraceParent = TraceParent { trace_id: 7, span_id: 8, sampled: true };
 
 /// Starts three nodes, of which the first leads all shards.
-async fn start(world: &World, slow_ms: u64) -> Client {
+pub async fn start(world: &World, slow_ms: u64) -> Client {
     let client = world.start_cluster(3).await;
     world.transfer_all_leaders(&client, 0).await;
     client.put(b"/secret-key", "secret-value").await.unwrap();
@@ -25,7 +25,7 @@ async fn start(world: &World, slow_ms: u64) -> Client {
     client
 }
 
-async fn records(world: &World, client: &Client) -> Vec<SlowRequest> {
+pub async fn records(world: &World, client: &Client) -> Vec<SlowRequest> {
     let query = SlowQuery { limit: u32::MAX, ..SlowQuery::default() };
     client.slow_requests(world.machine(0).id(), query).await.unwrap()
 }

@@ -240,7 +240,7 @@ pub(crate) async fn acquire(
     let now = Instant::now();
     let wait_max = deadline.saturating_duration_since(now).saturating_sub(needed);
     let stale_at = now + wait_max / 4;
-    let Ok(mut permit) = permits.request(CallerId::default, Some(stale_at), |_| Ok::<(), Infallible>(()));
+    let Ok(mut permit) = permits.request(1, CallerId::default, Some(stale_at), |_| Ok::<(), Infallible>(()));
     if timeout_at(now + wait_max, permit.granted()).await.is_ok() {
         return Some(permit);
     }
@@ -271,7 +271,7 @@ mod tests {
 
     fn limit(control: &CongestionControl, flow: Flow) -> Option<usize> {
         let permits = control.permits(flow)?;
-        let request = || permits.request(CallerId::default, None, |_| Ok::<(), ()>(())).unwrap();
+        let request = || permits.request(1, CallerId::default, None, |_| Ok::<(), ()>(())).unwrap();
         Some(std::iter::repeat_with(request).take_while(|it| !it.is_waiting()).collect::<Vec<_>>().len())
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nodenomad_model::requests::admission::{
-    CONCURRENCY_MIN, CallerId, LIGHT_RESERVE, Overload, ServiceEstimate,
+    CONCURRENCY_MIN, CallerId, LIGHT_RESERVE, Overload, ServiceEstimate, write_slots,
 };
 use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 use parking_lot::Mutex;
@@ -20,6 +20,8 @@ use tokio::time::{Instant, timeout_at};
 pub struct AdmissionGate {
     slots: Arc<FairSemaphore>,
     estimate: Arc<Mutex<ServiceEstimate>>,
+    /// The slots that [`AdmissionGate::admit`] takes.
+    request_slots: usize,
 }
 
 /// The right to execute one request. Dropping it admits the next request.
@@ -43,7 +45,21 @@ impl Default for AdmissionGate {
 impl AdmissionGate {
     pub fn new(limit_min: usize) -> AdmissionGate {
         let estimate = Arc::new(Mutex::new(ServiceEstimate::new(limit_min)));
-        AdmissionGate { slots: FairSemaphore::with_reserve(limit_min, LIGHT_RESERVE), estimate }
+        AdmissionGate {
+            slots: FairSemaphore::with_reserve(limit_min, LIGHT_RESERVE),
+            estimate,
+            request_slots: 1,
+        }
+    }
+
+    /// The same gate, for a write of this encoded size.
+    pub fn for_write(&self, bytes: usize) -> AdmissionGate {
+        AdmissionGate { request_slots: write_slots(bytes), ..self.clone() }
+    }
+
+    /// See [`ServiceEstimate::entry_writes_max`].
+    pub fn entry_writes_max(&self) -> Option<usize> {
+        self.estimate.lock().entry_writes_max()
     }
 
     /// Waits for a request's turn. `node_waiting` counts the waiting requests of all gates of the node.
@@ -57,11 +73,11 @@ impl AdmissionGate {
         node_waiting: &AtomicUsize,
         deadline: Instant,
     ) -> Result<Slot, Overload> {
-        let AdmissionGate { slots, estimate } = self;
+        let AdmissionGate { slots, estimate, request_slots } = self;
         let (known, mut now) = (*estimate.lock(), Instant::now());
         let left_us = deadline.saturating_duration_since(now).as_micros() as u64;
         let check = |load| known.check(load, node_waiting.load(Ordering::Relaxed), left_us);
-        let mut permit = slots.request(caller, None, check)?;
+        let mut permit = slots.request(request_slots, caller, None, check)?;
         if permit.is_reserved() {
             estimate.lock().record_light_caller();
         }
@@ -90,6 +106,11 @@ impl AdmissionGate {
 }
 
 impl Slot {
+    /// Whether the request has skipped the queue, because its caller is light.
+    pub fn is_light(&self) -> bool {
+        self.permit.is_reserved()
+    }
+
     /// Releases the slot of a request that has succeeded, and records its latency. A failure such as a redirect
     /// says nothing about the time that requests need, so its slot is only dropped.
     pub fn complete(self) {
@@ -103,10 +124,13 @@ impl Slot {
 
     fn record(self, at_least_us: fn(&ServiceEstimate) -> u64) {
         let took_us = self.admitted.elapsed().as_micros() as u64;
-        let remaining = self.permit.semaphore().running() - 1;
+        let slots = self.permit.slots();
+        let remaining = self.permit.semaphore().running() - slots;
         let mut estimate = self.estimate.lock();
         let (limit, took_us) = (estimate.limit(), took_us.max(at_least_us(&estimate)));
-        estimate.record(took_us, self.permit.others_running(), remaining);
+        estimate.record_slots(slots);
+        // A large write counts like the last of several small ones.
+        estimate.record(took_us, self.permit.others_running() + slots - 1, remaining);
         if estimate.limit() != limit {
             self.permit.semaphore().set_limit(estimate.limit());
         }

@@ -30,6 +30,8 @@ pub struct Timeline {
     pub entry: Option<(ShardId, u64)>,
     /// How long the last follower of the quorum took to make that entry durable. 0 if unknown.
     pub follower_fsync_us: u32,
+    /// Whether admission control has found the request's caller to be light.
+    pub is_light: bool,
 }
 
 /// The progress of one log entry on its leader.
@@ -80,7 +82,13 @@ pub fn update(change: impl FnOnce(&mut Timeline)) {
 
 impl Timeline {
     pub fn new(received: Instant) -> Timeline {
-        Timeline { received, milestones: Milestones::default(), entry: None, follower_fsync_us: 0 }
+        Timeline {
+            received,
+            milestones: Milestones::default(),
+            entry: None,
+            follower_fsync_us: 0,
+            is_light: false,
+        }
     }
 
     pub fn reach(&mut self, milestone: Milestone, at: Instant) {

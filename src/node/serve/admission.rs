@@ -2,7 +2,7 @@
 //!
 //! | request | gate |
 //! |---|---|
-//! | write | the shard's gate for writes |
+//! | write | the shard's gate for writes, with slots for its size |
 //! | writes that share a request | the same gate, with one slot each; see [`super::shared_writes`] |
 //! | read or scan that needs the leader; checksum; versions; memory tier | the shard's gate for reads |
 //! | gets of several shards that share a request | each shard's gate for reads; see [`super::data::shared_gets`] |
@@ -34,9 +34,10 @@ use nodenomad_model::requests::stages::Milestone;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, ReadOptions, RequestContext, request};
-use nodenomad_replication::gate::AdmissionGate;
+use nodenomad_replication::gate::{AdmissionGate, Slot};
 use nodenomad_replication::stages;
 use prometheus_client::metrics::counter::Counter;
+use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -104,7 +105,7 @@ impl NodeRequestHandler {
         let reads = |shard| self.shards.get(ShardId(shard)).map(|replica| replica.read_gate.clone());
         match body {
             request::Body::Write(req) if req.write.is_some() => {
-                Some(self.shards.get(ShardId(req.shard))?.write_gate.clone())
+                Some(self.shards.get(ShardId(req.shard))?.write_gate.for_write(req.encoded_len()))
             }
             request::Body::Memory(req) => reads(req.shard),
             request::Body::Get(get) if needs_leader(get.options) => reads(get.shard),
@@ -134,7 +135,10 @@ impl NodeRequestHandler {
             },
         };
         let admitted = slot.as_ref().map_or_else(Instant::now, |slot| slot.admitted);
-        stages::update(|timeline| timeline.reach(Milestone::Admitted, admitted));
+        stages::update(|timeline| {
+            timeline.reach(Milestone::Admitted, admitted);
+            timeline.is_light = slot.as_ref().is_some_and(Slot::is_light);
+        });
         let mut served = pin!(serve());
         if let Some(slot) = slot {
             let Ok(result) = timeout_at(slot.expires.min(deadline), &mut served).await else {

@@ -27,6 +27,7 @@ use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, request};
 use nodenomad_replication::gate::Slot;
 use nodenomad_replication::replica::{Replica, WriteError};
+use nodenomad_replication::stages;
 use tokio::time::{Instant, timeout_at};
 
 use super::NodeRequestHandler;
@@ -128,9 +129,13 @@ impl NodeRequestHandler {
             return Ok(outcomes);
         };
 
+        let is_light = slots.iter().all(Slot::is_light);
         let mut proposed = pin!(async {
             match self.throttle(accepted.len(), total_bytes, deadline).await {
-                Ok(()) => replica.write_each(accepted).await,
+                Ok(()) => {
+                    stages::update(|timeline| timeline.is_light = is_light);
+                    replica.write_each(accepted).await
+                }
                 // A refusal of the request would be untrue for its writes that were proposed earlier.
                 Err(_) => Vec::new(),
             }

@@ -2,7 +2,8 @@
 
 use nodenomad_machine::profiler;
 use nodenomad_model::requests::admission::{
-    CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_RESERVE, LIGHT_WAITING_MAX, WAITING_MAX,
+    CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_RESERVE, LIGHT_WAITING_MAX, SLOT_BYTES, WAITING_MAX,
+    WRITE_SLOTS_MAX,
 };
 use nodenomad_node::counters::slow_log;
 use nodenomad_node::serve;
@@ -14,9 +15,11 @@ pub fn rows() -> Vec<Row> {
         (
             "running reads, and running writes, per shard; running commits per processor",
             format!(
-                "{} to {}, by latency, and {LIGHT_RESERVE} more for light callers",
+                "{} to {}, by latency, and {LIGHT_RESERVE} more for light callers; a write counts once per {} KiB, \
+                 up to {WRITE_SLOTS_MAX} times",
                 CONCURRENCY_MIN / 2,
-                CONCURRENCY_MIN * CONCURRENCY_GROWTH_MAX
+                CONCURRENCY_MIN * CONCURRENCY_GROWTH_MAX,
+                SLOT_BYTES >> 10
             ),
             "further requests wait for their turn, or get a busy error if they would miss their deadline",
             "cluster::overload::a_request_that_cannot_meet_its_deadline_is_refused_at_once",

@@ -5,10 +5,13 @@
 //! log and the runtime. [`ServiceEstimate`] measures how long an admitted request takes, adapts the limit, and decides
 //! whether a new request can still meet its deadline. A request that cannot is refused before it costs anything.
 //!
+//! The limit counts *slots*. A large write takes several ([`write_slots`]), which bounds the bytes of a log entry.
+//!
 //! Under overload, slots become free only when a log entry or a read round ends, so even the next request in line
 //! waits for a whole round. A request of a light caller ([`is_light`]) therefore starts at once, on one of a few
-//! reserved slots. It still shares its rounds with the running requests, so the limit also falls by up to half while
-//! there are light callers, if the smaller rounds cost little throughput.
+//! reserved slots, and its write gets a log entry of its own. It still waits for the round in progress. So while there
+//! are light callers, an entry takes at most half of the slots, and the limit falls by up to half if the smaller
+//! rounds cost little throughput.
 //!
 //! ## Invariants and what guards each
 //!
@@ -44,6 +47,14 @@ pub const WAITING_MAX: usize = 8192;
 pub const LIGHT_WAITING_MAX: usize = 8;
 /// The slots beyond the limit that only light callers can use.
 pub const LIGHT_RESERVE: usize = 16;
+/// A write takes one slot for this many bytes, which cost about as much as a small write.
+pub const SLOT_BYTES: usize = 4 << 10;
+/// The most slots of one write, so that several large writes still run at a time.
+pub const WRITE_SLOTS_MAX: usize = CONCURRENCY_MIN / 8;
+/// The average slots per request are multiplied by this number.
+const SLOTS_SCALE: u64 = 256;
+/// A connection whose queued requests have this many slots is not light, even while none of them waits.
+const LIGHT_SLOTS_BELOW: usize = 8;
 /// With fewer requests than this in progress, a new one is always admitted, and its latency counts as unloaded.
 const UNLOADED_BELOW: usize = 8;
 /// The limit grows while latency is at most this multiple of the unloaded latency. A write under load waits for the
@@ -61,7 +72,7 @@ const LEASE_MIN_US: u64 = 250_000;
 /// What a new request finds.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// The number of requests that are running.
+    /// The slots of the requests that are running.
     pub running: usize,
     /// Where the request would wait. `None` if it can start now.
     pub position: Option<Position>,
@@ -101,6 +112,8 @@ pub struct ServiceEstimate {
     service_us: Option<u64>,
     /// The same for requests that had the shard almost to themselves.
     unloaded_us: Option<u64>,
+    /// The moving average of the slots per request, multiplied by [`SLOTS_SCALE`].
+    scaled_slots: Option<u64>,
     /// Samples since the limit was last reviewed, and whether any of them ran at the limit.
     samples: usize,
     was_saturated: bool,
@@ -117,15 +130,27 @@ impl ServiceEstimate {
             limit_min,
             service_us,
             unloaded_us,
+            scaled_slots: None,
             samples: 0,
             was_saturated: false,
             light_samples_left: 0,
         }
     }
 
-    /// How many requests can run at a time.
+    /// How many slots can be in use at a time.
     pub fn limit(&self) -> usize {
         self.limit
+    }
+
+    /// How many requests of the recent size fill the slots.
+    fn concurrency(&self) -> u64 {
+        (self.limit as u64 * SLOTS_SCALE).div_ceil(self.scaled_slots.unwrap_or(SLOTS_SCALE))
+    }
+
+    /// The most writes in one log entry, while there are light callers. Two successive entries share the running
+    /// writes. Equal halves take as long as any other division, and delay a light caller least.
+    pub fn entry_writes_max(&self) -> Option<usize> {
+        (self.light_samples_left > 0).then(|| self.concurrency().div_ceil(2) as usize)
     }
 
     /// The expected time from admission to response.
@@ -155,8 +180,10 @@ impl ServiceEstimate {
             None if load.running < UNLOADED_BELOW => 0,
             None => service_us + service_us / 4,
             Some(position) if !has_space(position, node_waiting) => return Err(Overload::Share),
-            // By Little's law, `limit` requests end in each service time.
-            Some(position) => position.turns as u64 * service_us / self.limit as u64 + self.start_margin_us(),
+            // By Little's law, all running requests end in each service time.
+            Some(position) => {
+                position.turns as u64 * service_us / self.concurrency() + self.start_margin_us()
+            }
         };
         if needed_us > left_us { Err(Overload::Deadline { needed_us }) } else { Ok(()) }
     }
@@ -166,7 +193,13 @@ impl ServiceEstimate {
         self.light_samples_left = LIGHT_PRESENCE_SAMPLES;
     }
 
-    /// Records the latency of a request that found `running` others when it started, and `remaining` when it ended.
+    /// Records the size of a request that has ended.
+    pub fn record_slots(&mut self, slots: usize) {
+        average(&mut self.scaled_slots, slots as u64 * SLOTS_SCALE, 16);
+    }
+
+    /// Records the latency of a request that found `running` other slots in use when it started, and `remaining` when
+    /// it ended.
     ///
     /// The limit is reviewed once per `limit` samples. It grows while more concurrency costs little latency, as on a
     /// long link, and shrinks when the requests only wait for each other.
@@ -206,10 +239,17 @@ fn average(average: &mut Option<u64>, sample_us: u64, weight: u64) -> u64 {
 }
 
 /// Whether a request comes from a light caller: its turn would come early in a long queue of `waiting` requests, none
-/// of which is from its connection. A user with many busy connections is not light, because those take turns first.
-pub fn is_light(class: TrafficClass, position: Position, waiting: usize) -> bool {
+/// of which is from its connection, and the connection has got only a few of the running slots (`own_slots`). A user
+/// with many busy connections is not light, because those take turns first.
+pub fn is_light(class: TrafficClass, position: Position, waiting: usize, own_slots: usize) -> bool {
     let is_early = position.turns <= LIGHT_RESERVE && waiting > LIGHT_RESERVE;
-    is_early && position.of_connection == 0 && class != TrafficClass::Background
+    let is_small = position.of_connection == 0 && own_slots < LIGHT_SLOTS_BELOW;
+    is_early && is_small && class != TrafficClass::Background
+}
+
+/// The slots that a write of this encoded size takes.
+pub fn write_slots(bytes: usize) -> usize {
+    bytes.div_ceil(SLOT_BYTES).clamp(1, WRITE_SLOTS_MAX)
 }
 
 /// Every caller can wait until the node's queues are half full. The other half is kept for light callers.
@@ -246,6 +286,29 @@ mod tests {
     }
 
     #[test]
+    fn large_writes_take_more_slots_and_lengthen_the_expected_wait() {
+        assert_eq!([0, 1100, 4096, 4097, 16_500, 16 << 20].map(write_slots), [1, 1, 1, 2, 5, 32]);
+        let (mut estimate, behind) = (measured(10 * MS), waiting(10 * LIMIT, 0, 0));
+        estimate.record_slots(4);
+        assert_eq!(estimate.check(behind, 0, 419 * MS), Err(Overload::Deadline { needed_us: 420 * MS }));
+        (0..200).for_each(|_| estimate.record_slots(1));
+        assert_eq!(estimate.check(behind, 0, 120 * MS), Ok(()));
+    }
+
+    #[test]
+    fn entries_take_half_of_the_slots_only_while_there_are_light_callers() {
+        for (slots, writes) in [(1, LIMIT / 2), (4, LIMIT / 8), (WRITE_SLOTS_MAX, 4)] {
+            let mut estimate = measured(MS);
+            estimate.record_slots(slots);
+            assert_eq!(estimate.entry_writes_max(), None);
+            estimate.record_light_caller();
+            assert_eq!(estimate.entry_writes_max(), Some(writes));
+            (0..LIGHT_PRESENCE_SAMPLES + LIMIT).for_each(|_| estimate.record(MS, 0, 0));
+            assert_eq!(estimate.entry_writes_max(), None);
+        }
+    }
+
+    #[test]
     fn a_few_requests_are_always_admitted() {
         let mut estimate = measured(5000 * MS);
         let load = |running| Load { running, position: None };
@@ -273,7 +336,7 @@ mod tests {
     fn only_a_foreground_caller_that_overtakes_a_long_queue_is_light() {
         let caller = |user, connection| CallerId { class: TrafficClass::Client, user, connection };
         let finds_light =
-            |queue: &FairQueue<()>, it: CallerId| is_light(it.class, queue.position(it), queue.len());
+            |queue: &FairQueue<()>, it: CallerId| is_light(it.class, queue.position(it), queue.len(), 0);
         let mut queue = FairQueue::default();
         for _ in 0..=LIGHT_RESERVE {
             assert!(!finds_light(&queue, caller(2, 1)), "the queue is short");
@@ -281,6 +344,8 @@ mod tests {
         }
         assert!(finds_light(&queue, caller(2, 1)) && finds_light(&queue, caller(1, 2)));
         assert!(!finds_light(&queue, caller(1, 1)));
+        let is_busy = !is_light(TrafficClass::Client, queue.position(caller(2, 1)), queue.len(), LIMIT / 16);
+        assert!(is_busy, "one of 16 equal callers is not light when its queue runs empty");
         assert!(!finds_light(&queue, CallerId { class: TrafficClass::Background, ..caller(2, 1) }));
         (2..100).for_each(|connection| _ = queue.push(caller(1, connection), ()));
         assert!(finds_light(&queue, caller(2, 1)) && !finds_light(&queue, caller(1, 100)));

@@ -305,6 +305,7 @@ impl Replica {
             parts.counts.clone(),
             parts.proposal_slots.clone(),
         );
+        let write_gate = proposer.gate.clone();
         let rounds =
             ReadRounds::new(group.clone(), parts.exec, parts.counts.clone(), parts.vote_checks.clone());
         let memory = MemoryTier::new(parts, group.clone(), store.clone(), rounds.clone());
@@ -319,7 +320,7 @@ impl Replica {
             memory,
             counts: ShardMetrics::default(),
             read_gate: AdmissionGate::default(),
-            write_gate: AdmissionGate::default(),
+            write_gate,
             retention,
             key_sample: KeySample::default(),
             split_point: SplitPointSearch::default(),

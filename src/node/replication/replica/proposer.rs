@@ -10,6 +10,10 @@
 //! Over long links, several entries are in flight ([`super::in_flight`]). An entry is proposed only after the previous
 //! one is in the log, so they cannot be reordered. A command, such as a split, never overlaps another entry.
 //!
+//! On an overloaded shard, the writes of a light caller ([`nodenomad_model::requests::admission`]) have a queue of their
+//! own. They form a small entry that overlaps the full entry in flight, so they wait for one full entry instead of two,
+//! and the next full entry does not wait for them. If they cannot overlap, they join the next entry ahead of the queue.
+//!
 //! Each entry carries a *ceiling*, a timestamp slightly ahead of the clock. Reads are served only at
 //! timestamps up to the committed ceiling, and the next leader starts its clock above it. No later write can
 //! therefore get a timestamp below a read that was already served.
@@ -26,6 +30,8 @@
 //!   `cluster::node::write_timestamp_exceeds_what_its_client_has_seen`.
 //! - The cluster version of entries never decreases: guarded by
 //!   `cluster::upgrade::the_version_rises_once_all_support_it`.
+//! - A light caller waits for one full entry, and takes little throughput: guarded by
+//!   `cluster::overload::a_light_callers_entry_overlaps_the_full_entry_in_flight`.
 //! - Every write in an entry gets its own outcome: guarded by the assertion in `respond`.
 //! - Writes are not accepted while flushes cannot keep up: guarded by
 //!   `node::store::tests::flushing::waiting_for_memory_ends_after_a_flush_or_close`.
@@ -36,6 +42,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::requests::admission::LIGHT_RESERVE;
 use nodenomad_model::requests::stages::Milestone;
 use nodenomad_model::shard::layers::timestamps_of;
 use nodenomad_model::version::ClusterVersion;
@@ -55,6 +62,7 @@ use super::in_flight::{Flight, InFlight};
 use super::metrics::ReplicaMetrics;
 use super::proposal_slots::ProposalSlots;
 use super::term_clock::TermClock;
+use crate::gate::AdmissionGate;
 use crate::raft::group::{ConfirmError, Group, ProposeError};
 use crate::raft::types::decode_entry;
 use crate::stages::{self, EntryTimes};
@@ -65,6 +73,8 @@ pub const PROPOSAL_QUEUE_MAX: usize = 8192;
 const BATCH_MAX_WRITES: usize = 1024;
 /// Maximum bytes in one entry. A single larger write gets an entry of its own.
 const BATCH_MAX_BYTES: usize = 4 << 20;
+/// Each full entry earns the light callers one entry of their own, which bounds their cost. They can save up this many.
+const LIGHT_ENTRIES_MAX: usize = 4;
 /// How far an entry's ceiling is ahead of the clock, in milliseconds.
 const CEILING_AHEAD_MS: u64 = 100;
 /// How many entries at the end of a log are searched for writes. New leaders append entries without writes
@@ -109,6 +119,9 @@ enum Job {
 #[derive(Clone)]
 pub struct Proposer {
     jobs: mpsc::Sender<Job>,
+    light_jobs: mpsc::Sender<Job>,
+    /// The gate that clients' writes pass before they are queued.
+    pub(super) gate: AdmissionGate,
     in_flight: watch::Receiver<InFlight>,
     pub(super) term_clock: Arc<TermClock>,
 }
@@ -120,9 +133,23 @@ struct Worker {
     retention: HistoryRetention,
     counts: Arc<ReplicaMetrics>,
     slots: ProposalSlots,
+    gate: AdmissionGate,
     exec: Exec,
     in_flight: watch::Sender<InFlight>,
     term_clock: Arc<TermClock>,
+}
+
+/// The jobs that are in no entry yet.
+struct JobQueue {
+    /// The jobs that have left the channel.
+    received: VecDeque<Job>,
+    channel: mpsc::Receiver<Job>,
+}
+
+/// The writes of light callers, and how many entries of their own they have earned.
+struct LightWrites {
+    queue: JobQueue,
+    earned_entries: usize,
 }
 
 impl Proposer {
@@ -136,7 +163,9 @@ impl Proposer {
         counts: Arc<ReplicaMetrics>,
         slots: ProposalSlots,
     ) -> Proposer {
-        let (jobs, queue) = mpsc::channel(PROPOSAL_QUEUE_MAX);
+        let (jobs, queue) = JobQueue::new(PROPOSAL_QUEUE_MAX);
+        let (light_jobs, light) = JobQueue::new(LIGHT_RESERVE);
+        let gate = AdmissionGate::default();
         let (sender, in_flight) = watch::channel(InFlight::default());
         let term_clock = Arc::new(TermClock::new(store.clone(), clock.clone()));
         let worker = Worker {
@@ -146,12 +175,13 @@ impl Proposer {
             retention,
             counts,
             slots,
+            gate: gate.clone(),
             exec,
             in_flight: sender,
             term_clock: term_clock.clone(),
         };
-        exec.spawn(worker.run(queue));
-        Proposer { jobs, in_flight, term_clock }
+        exec.spawn(worker.run(queue, LightWrites { queue: light, earned_entries: 0 }));
+        Proposer { jobs, light_jobs, gate, in_flight, term_clock }
     }
 
     /// Proposes a write and returns its outcome.
@@ -162,11 +192,11 @@ impl Proposer {
     /// Proposes independent writes and returns their outcomes, in order. Each is a job of its own, so the limits of the
     /// queue and of an entry apply as usual, and they can be applied in any order.
     pub async fn write_each(&self, writes: Vec<Write>) -> Vec<Result<Outcome, WriteError>> {
-        stages::update(|timeline| timeline.reach(Milestone::Queued, Instant::now()));
+        let is_light = mark_queued();
         let enqueue = |write| {
             let (responder, receiver) = oneshot::channel();
             let job = Job::Write { write, responder: JobResponder(responder) };
-            self.jobs.try_send(job).is_ok().then_some(receiver)
+            self.enqueue(job, is_light).is_ok().then_some(receiver)
         };
         let receivers: Vec<_> = writes.into_iter().map(enqueue).collect();
         let mut results = Vec::with_capacity(receivers.len());
@@ -224,13 +254,65 @@ impl Proposer {
         let _ = in_flight.wait_for(|in_flight| in_flight.is_above(at)).await;
     }
 
+    fn enqueue(&self, job: Job, is_light: bool) -> Result<(), WriteError> {
+        let light = (is_light && matches!(job, Job::Write { .. })).then(|| self.light_jobs.try_reserve());
+        let permit = light.and_then(Result::ok).or_else(|| self.jobs.try_reserve().ok());
+        permit.ok_or(WriteError::Busy)?.send(job);
+        Ok(())
+    }
+
     async fn submit<T>(&self, job: impl FnOnce(JobResponder<T>) -> Job) -> Result<T, WriteError> {
         let (responder, receiver) = oneshot::channel();
-        stages::update(|timeline| timeline.reach(Milestone::Queued, Instant::now()));
-        self.jobs.try_send(job(JobResponder(responder))).map_err(|_| WriteError::Busy)?;
+        self.enqueue(job(JobResponder(responder)), mark_queued())?;
         let (result, entry) = receiver.await.map_err(|_| ProposeError::Unknown)?;
         entry.into_iter().for_each(|entry| stages::update(|timeline| timeline.add_entry(entry)));
         result
+    }
+}
+
+/// Records that the current request joins a queue. Returns true if its caller is light.
+fn mark_queued() -> bool {
+    let mut is_light = false;
+    stages::update(|timeline| {
+        timeline.reach(Milestone::Queued, Instant::now());
+        is_light = timeline.is_light;
+    });
+    is_light
+}
+
+impl JobQueue {
+    fn new(capacity: usize) -> (mpsc::Sender<Job>, JobQueue) {
+        let (sender, channel) = mpsc::channel(capacity);
+        (sender, JobQueue { received: VecDeque::new(), channel })
+    }
+
+    fn len(&self) -> usize {
+        self.received.len() + self.channel.len()
+    }
+
+    /// Waits until there is a job. Returns false if there will be none. Can be cancelled.
+    async fn wait(&mut self) -> bool {
+        if self.received.is_empty() {
+            let job = self.channel.recv().await;
+            self.received.extend(job);
+        }
+        !self.received.is_empty()
+    }
+
+    /// Moves jobs to `pending` until it has `max_bytes`, or `max_writes` apart from its steps.
+    fn fill(&mut self, pending: &mut PendingBatch, max_bytes: usize, max_writes: usize) {
+        while pending.writes.len() < max_writes
+            && pending.len() < knob(Knob::ProposalWrites, BATCH_MAX_WRITES)
+        {
+            let Some(job) = self.received.pop_front().or_else(|| self.channel.try_recv().ok()) else { break };
+            let bytes = pending.bytes + job.bytes();
+            if bytes > max_bytes && pending.len() > 0 {
+                self.received.push_front(job);
+                break;
+            }
+            pending.bytes = bytes;
+            pending.add(job);
+        }
     }
 }
 
@@ -253,6 +335,7 @@ impl<T> JobResponder<T> {
 /// The contents of the next entry.
 #[derive(Default)]
 struct PendingBatch {
+    bytes: usize,
     writes: Vec<Write>,
     responders: Vec<WriteResponder>,
     steps: Vec<Step>,
@@ -263,48 +346,49 @@ struct PendingBatch {
 }
 
 impl Worker {
-    async fn run(mut self, mut queue: mpsc::Receiver<Job>) {
-        // The jobs that have been received and are in no entry yet.
-        let (mut received, mut delay) = (VecDeque::new(), CommitDelay::default());
-        // The rest of an entry is left for the framing of its writes.
-        let max_bytes = BATCH_MAX_BYTES.min(self.group.entry_max_bytes() / 4 * 3);
+    async fn run(mut self, mut queue: JobQueue, mut light: LightWrites) {
+        let mut delay = CommitDelay::default();
         loop {
-            if received.is_empty() {
-                let Some(job) = queue.recv().await else { return };
-                received.push_back(job);
+            tokio::select! {
+                biased;
+                true = queue.wait() => {}
+                true = light.queue.wait() => {}
+                else => return,
             }
-            while let Some(job) = delay.wait_for(received.len() + queue.len(), queue.recv()).await {
-                received.push_back(job);
+            while let Some(job) = delay.wait_for(queue.len(), queue.channel.recv()).await {
+                queue.received.push_back(job);
             }
-            if !self.may_overlap(received.len() + queue.len()) {
+            if !self.may_overlap(queue.len()) {
                 self.drain().await;
             }
             let led = self.ready().await;
             self.group.next_entry().set_expected(led.is_ok());
             let _slot = if led.is_ok() { Some(self.slots.acquire().await) } else { None };
             let mut pending = PendingBatch::default();
-            let mut bytes = received.pop_front().map_or(0, |first| pending.add(first));
-            while bytes < max_bytes && pending.len() < knob(Knob::ProposalWrites, BATCH_MAX_WRITES) {
-                let Some(job) = received.pop_front().or_else(|| queue.try_recv().ok()) else { break };
-                if bytes + job.bytes() > max_bytes {
-                    received.push_front(job);
-                    break;
-                }
-                bytes += pending.add(job);
-            }
+            let (max_bytes, max_writes) = (self.max_bytes(), self.gate.entry_writes_max());
+            // The oldest write comes first, because it may be too large to follow any other.
+            queue.fill(&mut pending, max_bytes, 1);
+            light.queue.fill(&mut pending, max_bytes, usize::MAX);
+            queue.fill(&mut pending, max_bytes, max_writes.unwrap_or(usize::MAX));
             match led {
                 Ok(term) => {
                     let (began, count) = (Instant::now(), pending.len());
-                    self.propose(term, pending).await;
+                    self.propose(term, pending, &mut light).await;
                     self.group.next_entry().set_expected(false);
                     // A full entry gains nothing from more writes.
-                    if received.is_empty() && self.in_flight.borrow().entries.is_empty() {
+                    let is_full = !queue.received.is_empty() || max_writes.is_some_and(|max| count >= max);
+                    if !is_full && self.in_flight.borrow().entries.is_empty() {
                         delay.after_commit(began, count, queue.len());
                     }
                 }
                 Err(rejected) => pending.reject(&rejected, None),
             }
         }
+    }
+
+    /// The most bytes of jobs in one entry. The rest of the entry is left for their framing.
+    fn max_bytes(&self) -> usize {
+        BATCH_MAX_BYTES.min(self.group.entry_max_bytes() / 4 * 3)
     }
 
     /// Returns true if an entry with `queued` writes may follow those in flight. Together they hold no more writes than
@@ -329,16 +413,47 @@ impl Worker {
         self.leader_term().await
     }
 
-    async fn propose(&mut self, term: u64, mut pending: PendingBatch) {
+    async fn propose(&mut self, term: u64, mut pending: PendingBatch, light: &mut LightWrites) {
         for (kind, responder) in std::mem::take(&mut pending.commands) {
             self.drain().await;
             let entry = wire::Entry { rules: self.version(&kind).0, kind: Some(kind) };
             let done = self.group.propose(term, entry.encode_to_vec().into()).await;
             responder.send(done.map(|_| ()).map_err(WriteError::from));
         }
+        let Some(commit) = self.begin(term, pending) else { return };
+        let round_trip = self.group.quorum_round_trip();
+        let spacing = self.in_flight.borrow().spacing(round_trip);
+        light.earned_entries = LIGHT_ENTRIES_MAX.min(light.earned_entries + 1);
+        match spacing {
+            // The task continues after the timeout.
+            Some(spacing) => _ = timeout(spacing, self.exec.spawn(commit)).await,
+            None => tokio::select! {
+                biased;
+                () = commit => {}
+                () = self.propose_light(term, light) => {}
+            },
+        }
+    }
+
+    /// Proposes the writes of light callers behind the entry in flight. Runs until it is cancelled.
+    async fn propose_light(&self, term: u64, light: &mut LightWrites) {
+        while light.earned_entries > 0 && light.queue.wait().await {
+            self.group.wait_until_appended().await;
+            let mut pending = PendingBatch::default();
+            light.queue.fill(&mut pending, self.max_bytes(), usize::MAX);
+            light.earned_entries -= 1;
+            if let Some(commit) = self.begin(term, pending) {
+                self.exec.spawn(commit);
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Gives a batch its timestamps, unless it is empty. The result commits the entry, and must not be cancelled.
+    fn begin(&self, term: u64, mut pending: PendingBatch) -> Option<impl Future<Output = ()> + Send + use<>> {
         pending.reject_future_timestamps(&self.clock);
         if pending.len() == 0 && pending.reserves.is_empty() {
-            return;
+            return None;
         }
         // Announce the entry before taking its timestamp. A reader that advances the clock then either
         // precedes the timestamp or sees the entry in flight.
@@ -350,22 +465,15 @@ impl Worker {
             in_flight.is_stamping = false;
         });
         self.group.entry_tracker().begin(self.group.shard(), entry.clone());
-        let round_trip = self.group.quorum_round_trip();
-        let spacing = self.in_flight.borrow().spacing(round_trip);
         let group = self.group.clone();
         let in_flight = self.in_flight.clone();
-        let commit = async move {
+        Some(async move {
             let began = Instant::now();
             let proposed = group.propose(term, entry.clone()).await;
             let times = group.entry_tracker().end(&entry, proposed.is_ok());
             in_flight.send_modify(|in_flight| in_flight.end(stamp, began));
             pending.respond(proposed, times);
-        };
-        match spacing {
-            // The task continues after the timeout.
-            Some(spacing) => _ = timeout(spacing, self.exec.spawn(commit)).await,
-            None => commit.await,
-        }
+        })
     }
 
     /// Returns the term in which this replica is the leader, once all entries of earlier terms are applied.
@@ -466,8 +574,7 @@ impl PendingBatch {
         self.writes.len() + self.steps.len()
     }
 
-    fn add(&mut self, job: Job) -> usize {
-        let bytes = job.bytes();
+    fn add(&mut self, job: Job) {
         match job {
             Job::Write { write, responder } => {
                 self.writes.push(write);
@@ -483,7 +590,6 @@ impl PendingBatch {
             }
             Job::Command { kind, responder } => self.commands.push((*kind, responder)),
         }
-        bytes
     }
 
     /// Rejects and removes the writes and steps whose client claims to have seen a timestamp too far in the

@@ -1,6 +1,8 @@
 //! Shard migrations in simulated time: under load, with pause, cancel and undo requests, and with machine
 //! failures.
 
+mod delays;
+
 use std::rc::Rc;
 use std::time::Duration;
 

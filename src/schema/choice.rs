@@ -138,11 +138,7 @@ impl StoredSchema {
         let terms = request.filter.map(Expr::conjuncts).unwrap_or_default();
         let known = restrictions(&terms);
         let mut all = lookups(&indexes, &known);
-        let unions = terms.iter().filter_map(|term| match term {
-            Expr::Or(branches) if restriction_of(term).is_none() => Some(branches),
-            _ => None,
-        });
-        all.extend(unions.take(UNIONS_MAX).filter_map(|branches| union(&indexes, &known, branches)));
+        all.extend(compound_ors(&terms).filter_map(|branches| union(&indexes, &known, branches)));
         all.sort_by_key(IndexLookup::rank);
         if all.first().is_some_and(|best| best.is_unique) {
             all.truncate(1);
@@ -215,7 +211,29 @@ fn restrictions(terms: &[&Expr]) -> Vec<Restriction> {
         let spans = intervals.iter().map(Span::of).collect::<Option<_>>()?;
         Some(Restriction { column, spans: Span::merged(spans) })
     });
-    encoded.take(CONDITIONS_MAX).collect()
+    encoded.chain(compound_ors(terms).flat_map(implied_restrictions)).take(CONDITIONS_MAX).collect()
+}
+
+/// Returns the branches of each `OR` that is more than a list of values or ranges of one column.
+fn compound_ors<'e>(terms: &[&'e Expr]) -> impl Iterator<Item = &'e [Expr]> {
+    let all = terms.iter().copied().filter_map(|term| match term {
+        Expr::Or(branches) if restriction_of(term).is_none() => Some(&branches[..]),
+        _ => None,
+    });
+    all.take(UNIONS_MAX)
+}
+
+/// An `OR` restricts the columns that all its branches restrict. For example, the usual condition for a next page,
+/// `a < 5 OR (a = 5 AND key < 'k')`, implies `a <= 5`.
+fn implied_restrictions(branches: &[Expr]) -> Vec<Restriction> {
+    let each: Vec<Vec<Restriction>> =
+        branches.iter().map(|branch| restrictions(&branch.conjuncts())).collect();
+    let implied = each.first().into_iter().flatten().filter_map(|Restriction { column, .. }| {
+        let spans: Vec<Vec<Span>> =
+            each.iter().map(|known| spans_of(column, known)).collect::<Option<_>>()?;
+        Some(Restriction { column: column.clone(), spans: Span::merged(spans.concat()) })
+    });
+    implied.filter(|it| it.spans.len() <= RANGES_MAX).collect()
 }
 
 fn lookups(indexes: &[ReadyIndex<'_>], known: &[Restriction]) -> Vec<IndexLookup> {

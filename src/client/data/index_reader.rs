@@ -93,7 +93,11 @@ impl Client {
         max_bytes: usize,
         at: Timestamp,
     ) -> Result<Option<FoundKeys>, Error> {
-        let has_good_order = choice.ordered.as_ref().is_some_and(|order| order.lookup.is_exact);
+        // The branches of an `OR` on the ordered index list nearly the same entries, but cannot stop early.
+        let has_good_order = choice.ordered.as_ref().is_some_and(|OrderedLookup { lookup, .. }| {
+            lookup.is_exact
+                || lookup.is_narrowed() && choice.lookups.iter().all(|it| it.names == lookup.names)
+        });
         let max_entries = if has_good_order { FIRST_ROUND_ENTRIES } else { ENTRIES_MAX };
         let mut probes: Vec<Probe<'_>> = choice.lookups.iter().map(Probe::new).collect();
         let mut limit = if probes.len() > 1 { FIRST_ROUND_ENTRIES } else { max_entries };

@@ -111,6 +111,13 @@ fn the_choice_prefers_unique_and_longer_indexes() {
     let choice = choose(&stored, &parse("a = 1"), &latest);
     assert!(choice.lookups.is_empty(), "{choice:?}");
     assert_eq!(choice.ordered.unwrap().lookup.describe(), "the index on (a, b)");
+    let first_end =
+        |filter| choose(&stored, &parse(filter), &latest).ordered.unwrap().lookup.ranges[0].end.clone();
+    assert_eq!(
+        first_end("a = 1 AND (b < 5 OR (b = 5 AND key < 'k'))"),
+        first_end("a = 1 AND b = 5 OR a = 1 AND b < 4")
+    );
+    assert!(first_end("a = 1 AND (b < 5 OR (b = 5 AND key < 'k'))") < first_end("a = 1 AND b <= 6"));
 }
 
 fn scalars() -> Vec<Json> {
@@ -142,6 +149,8 @@ fn condition() -> impl Strategy<Value = String> {
         "($1 IN tags OR $2 IN tags)",
         "(@ > $1 OR @ = $2)",
         "(@ = $1 OR b = $2)",
+        "(@ < $1 OR (@ = $1 AND b < $2))",
+        "((@ IS NULL AND $1 IN tags) OR (@ > $2 AND $2 IN tags))",
         "TRUE",
     ];
     let literal = |value: Json| value.as_str().map_or_else(|| value.to_string(), |text| format!("'{text}'"));

@@ -188,6 +188,13 @@ fn a_screen_reads_only_the_rows_that_it_shows() {
                 "{text}"
             );
         }
+        let next_page = "SELECT n FROM 'o/' WHERE n < 500 OR (n = 500 AND key < 'o/500') ORDER BY n DESC, key DESC LIMIT 20";
+        let (found, stats) = try_query(&client, next_page, QueryOptions::default()).await.unwrap();
+        assert!(
+            found[0][0] == 499 && stats.rows == 20 && stats.read_rows <= 60,
+            "{found} after {} rows",
+            stats.read_rows
+        );
         let plan = query(&client, &format!("EXPLAIN SELECT n FROM 'o/' {latest}")).await;
         assert_eq!(
             plan[0],

@@ -134,7 +134,7 @@ impl Call {
         &self.0.body_memory
     }
 
-    /// The reservation for decompressing the request's body. It is part of the budget for execution, because requests
+    /// The reservation for decompressing and decoding the request's body. It is part of the budget for execution, because requests
     /// that hold a part of the budget for bodies would deadlock if they waited for more of it.
     pub(super) fn decompression_memory(&self) -> &Reservation {
         self.0.decompression_memory.get_or_init(|| self.0.host.execution_memory().reservation())

@@ -21,6 +21,7 @@ use bytes::{BufMut, Bytes};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use nodenomad_client::TRANSACTION_KEYS_MAX;
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -42,9 +43,10 @@ const LEADER: HeaderName = HeaderName::from_static("nomad-leader-bin");
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// A message starts with a compression flag and its length.
 const PREFIX_BYTES: usize = 5;
-/// The maximum number of top-level fields in a request. An empty element takes two bytes on the wire, but about a
-/// hundred in memory.
-const FIELDS_MAX: usize = 1 << 15;
+/// The maximum number of top-level fields in a request. The largest transaction fits.
+const FIELDS_MAX: usize = TRANSACTION_KEYS_MAX + 16;
+/// The memory that a decoded field takes, although it may have only two bytes on the wire.
+const FIELD_BYTES: usize = 128;
 
 /// The messages of a streaming response. An error ends the stream.
 pub type Messages<R> = BoxStream<'static, Result<R, Problem>>;
@@ -256,7 +258,12 @@ async fn read_message<Q: Message + Default>(
     let encoding = Encoding::of_request(request.headers());
     let body = receive(&mut request, max_bytes, Some(call.body_memory()), &framed_length).await?;
     let (message, is_compressed) = unframe(body, encoding)?;
-    decode(if is_compressed { Box::pin(decompress(call, message, max_bytes)).await? } else { message })
+    let message = if is_compressed { Box::pin(decompress(call, message, max_bytes)).await? } else { message };
+    // The fields of a short message need no reservation, because it has fewer fields than bytes.
+    if message.len() > FREE_BYTES / FIELD_BYTES {
+        reserve(call.decompression_memory(), count_fields(&message)? * FIELD_BYTES).await?;
+    }
+    Q::decode(message).map_err(malformed)
 }
 
 async fn decompress(call: &Call, compressed: Bytes, max_bytes: usize) -> Result<Bytes, Problem> {
@@ -303,9 +310,9 @@ fn malformed(cause: impl std::fmt::Display) -> Problem {
     Problem::invalid("malformed gRPC request").because(cause)
 }
 
-fn decode<Q: Message + Default>(body: Bytes) -> Result<Q, Problem> {
-    let (mut rest, mut fields) = (&body[..], 0);
-    while body.len() > FIELDS_MAX && !rest.is_empty() {
+fn count_fields(mut rest: &[u8]) -> Result<usize, Problem> {
+    let mut fields = 0;
+    while !rest.is_empty() {
         let skipped = decode_key(&mut rest)
             .and_then(|(tag, kind)| skip_field(kind, tag, &mut rest, DecodeContext::default()));
         skipped.map_err(malformed)?;
@@ -313,11 +320,11 @@ fn decode<Q: Message + Default>(body: Bytes) -> Result<Q, Problem> {
         if fields > FIELDS_MAX {
             return Err(Problem::new(
                 Code::TooLarge,
-                format!("a request can have at most {FIELDS_MAX} elements"),
+                format!("a request can have at most {TRANSACTION_KEYS_MAX} elements"),
             ));
         }
     }
-    Q::decode(body).map_err(malformed)
+    Ok(fields)
 }
 
 #[cfg(test)]
@@ -330,9 +337,8 @@ mod tests {
         let request =
             |operations| TxnRequest { then: vec![Operation::default(); operations], ..Default::default() };
         let framed = encode(&request(FIELDS_MAX));
-        let read =
-            |body: &[u8]| decode::<TxnRequest>(unframe(Bytes::copy_from_slice(body), Encoding::Identity)?.0);
-        assert_eq!(read(&framed).unwrap(), request(FIELDS_MAX));
+        let read = |body: &[u8]| count_fields(&unframe(Bytes::copy_from_slice(body), Encoding::Identity)?.0);
+        assert_eq!(read(&framed).unwrap(), FIELDS_MAX);
         let code = |body: &[u8]| read(body).unwrap_err().code;
         assert_eq!(code(&encode(&request(FIELDS_MAX + 1))), Code::TooLarge);
         assert_eq!(code(&framed[..framed.len() - 1]), Code::Invalid);

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nodenomad_model::data::key::KeyError;
+use nodenomad_model::data::key::{Key, KeyError};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::reason::recognize;
 use nodenomad_model::shard::txn::TransactionName;
@@ -266,6 +266,12 @@ pub enum Cause {
         /// The key that was to be incremented.
         key: Bytes,
     },
+    /// The sum of an addition would be outside its bounds.
+    #[error("the sum for {} would be outside its bounds", key.escape_ascii())]
+    BoundExceeded {
+        /// The key that holds the number.
+        key: Bytes,
+    },
     /// An increment overflowed a signed 64-bit integer.
     #[error("the sum for {} does not fit in 64 bits", key.escape_ascii())]
     SumTooLarge {
@@ -351,6 +357,12 @@ fn refusal_message(reason: Refusal) -> &'static str {
 }
 
 impl Error {
+    /// The error of an addition to the key whose internal form is `key`.
+    pub(crate) fn bound_exceeded(key: Bytes) -> Error {
+        let exceeded = |key: Key| Cause::BoundExceeded { key: key.to_name() };
+        Error::Invalid(Key::from_internal(key).map_or_else(Cause::Key, exceeded))
+    }
+
     /// Whether the requested change may have been applied.
     pub fn outcome(&self) -> ErrorOutcome {
         match self {
@@ -376,7 +388,7 @@ impl Error {
     /// The exit code of a command that fails with this error.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Error::NotFound(_) | Error::TooOld(_) => 1,
+            Error::NotFound(_) | Error::TooOld(_) | Error::Invalid(Cause::BoundExceeded { .. }) => 1,
             Error::Invalid(_) => 2,
             Error::Unreachable(_) | Error::TimedOut(_) | Error::Full(_) => 3,
             Error::Forbidden(_) => 4,
@@ -431,6 +443,7 @@ impl Cause {
     pub fn reason(&self) -> Option<Reason> {
         match self {
             Cause::Failure { message, .. } => recognize(message),
+            Cause::BoundExceeded { .. } => Some(Reason::BoundExceeded),
             Cause::ValueTooLong { .. } => Some(Reason::ValueTooLarge),
             Cause::Call { source: CallError::Busy, .. } | Cause::WindowFull => Some(Reason::Overloaded),
             Cause::Connect { source, .. } => match &**source {

@@ -79,6 +79,8 @@ pub enum Reason {
     HoldsCollection,
     /// A change of users or roles would stop a view, the backup schedule or the backup log.
     StopsWork,
+    /// The sum of an addition would be outside its bounds.
+    BoundExceeded,
 }
 
 impl Reason {
@@ -94,6 +96,7 @@ impl Reason {
             Reason::MemoryTier => "memory_tier",
             Reason::LabelNeeded => "label_needed",
             Reason::StopsWork => "stops_work",
+            Reason::BoundExceeded => "bound_exceeded",
             Reason::QueryOverflow => "query_overflow",
             Reason::Accepted { .. } => "accepted",
             Reason::Overloaded => "overloaded",

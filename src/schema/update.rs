@@ -51,6 +51,11 @@ impl<'s> IndexUpdate<'s> {
         let (mut before, old_expiry) =
             (entries(old.and_then(|old| old.value.as_ref())), old.and_then(|old| old.expires_at));
         let (after, ttl_ms, expires_at_ms) = match &operation.change {
+            Some(operation::Change::Put(put)) if put.keeps_expiry && old.is_some() => (
+                entries(Some(&put.value)),
+                u64::from(old_expiry.is_some()),
+                old_expiry.map_or(0, |at| at.ms()),
+            ),
             Some(operation::Change::Put(put)) => (entries(Some(&put.value)), put.ttl_ms, put.expires_at_ms),
             Some(operation::Change::Delete(_)) => (Vec::new(), 0, 0),
             _ => {

@@ -1,8 +1,9 @@
 //! Transactions whose first read chooses the timestamp: their round trips, and partial snapshots.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use nodenomad_client::{Client, Error};
+use nodenomad_client::{Client, Error, RangeQuery, Reading};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::data::row::RowKind;
@@ -16,6 +17,10 @@ const ROUND_TRIP: Duration = Duration::from_millis(40);
 /// Longer than a read ceiling lasts, and too short for a shard to sleep.
 const IDLE: Duration = Duration::from_millis(150);
 const SKEW_MS: u64 = 200;
+
+fn reads(ranges: &[KeyRange]) -> BTreeSet<Reading> {
+    ranges.iter().cloned().map(Reading::from).collect()
+}
 
 async fn increment(client: &Client, keys: &[&str]) {
     let done = client.txn(|txn| async move {
@@ -78,7 +83,7 @@ fn a_later_shard_with_a_faster_clock_advances_the_timestamp() {
         assert!(partial < written, "the clock of the leader of a must lag");
         let first = client.first_timestamp(&a).await.unwrap();
         assert!(first.is_partial || first.at >= written);
-        assert!(client.extend_snapshot(partial, &a, &z).await.unwrap() >= Some(written));
+        assert!(client.extend_snapshot(partial, &reads(&a), &reads(&z)).await.unwrap() >= Some(written));
     });
 }
 
@@ -171,13 +176,15 @@ fn a_partial_snapshot_advances_or_restarts() {
 fn a_partial_snapshot_restarts_beyond_its_limits() {
     for_seeds("a_partial_snapshot_restarts_beyond_its_limits", [1], |world| async move {
         let client = world.start_single_node().await;
-        let z = [KeyRange::of(&key("z"))];
+        let z = reads(&[KeyRange::of(&key("z"))]);
         let ranges = Vec::from_iter((0..1001).map(|n| KeyRange::of(&key(&format!("b{n}")))));
         let at = client.fresh_snapshot().await.unwrap().at();
-        assert_eq!(client.extend_snapshot(at, &ranges[..1000], &z).await.unwrap(), Some(at));
-        assert_eq!(client.extend_snapshot(at, &ranges, &z).await.unwrap(), None);
+        assert_eq!(client.extend_snapshot(at, &reads(&ranges), &z).await.unwrap(), Some(at));
+        let written = client.put(b"z", "new").await.unwrap();
+        assert!(client.extend_snapshot(at, &reads(&ranges[..1000]), &z).await.unwrap() >= Some(written));
+        assert_eq!(client.extend_snapshot(at, &reads(&ranges), &z).await.unwrap(), None);
 
-        let rows = [KeyRange::with_prefix(b"a").unwrap()];
+        let rows = reads(&[KeyRange::with_prefix(b"a").unwrap()]);
         for (added, advances) in [(0..10_000, true), (10_000..10_001, false)] {
             let txn = client.begin();
             added.for_each(|n| txn.put(format!("a{n}").as_bytes(), "v").unwrap());
@@ -187,6 +194,34 @@ fn a_partial_snapshot_restarts_beyond_its_limits() {
             let extended = client.extend_snapshot(at, &rows, &z).await.unwrap();
             assert_eq!(extended.map(|at| at >= written), advances.then_some(true));
         }
+    });
+}
+
+#[test]
+fn a_partial_snapshot_covers_only_the_rows_within_a_limit() {
+    for_seeds("a_partial_snapshot_covers_only_the_rows_within_a_limit", [1], |world| async move {
+        lose_middle_shard(&world).await;
+        let reader = world.client_of("reader", &[0]).await.1;
+        let writer = &world.client_of("writer", &[1]).await.1;
+        increment(writer, &["a1", "a2", "z1", "z2", "z3"]).await;
+        let first = |prefix: &[u8], reverse| RangeQuery {
+            limit: Some(1),
+            reverse,
+            ..RangeQuery::new(KeyRange::with_prefix(prefix).unwrap())
+        };
+        let mut runs = 0;
+        let last = reader.txn(|txn| {
+            runs += 1;
+            async move {
+                txn.range(first(b"a", false)).await?;
+                sleep(IDLE).await;
+                increment(writer, &["a2", "z3"]).await;
+                assert_eq!(txn.range(first(b"z", false)).await?[0].key, "z1");
+                txn.range(first(b"z", true)).await
+            }
+        });
+        let last = last.await.unwrap();
+        assert_eq!((&last[0].value[..], runs), (&b"2"[..], 1), "the timestamp advances past the write of a2");
     });
 }
 

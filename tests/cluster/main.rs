@@ -5,6 +5,7 @@
 
 mod access;
 mod acknowledged;
+mod additions;
 mod addresses;
 mod audit;
 mod backup;

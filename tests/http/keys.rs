@@ -133,7 +133,7 @@ async fn mistakes_get_an_error_object_and_change_nothing() {
         (http.put(&format!("/v1/kv?key={}", "k".repeat(4097))), 400, "invalid", "4096"),
         (http.put("/v1/kv?key=_/nodes/1"), 403, "forbidden", "reserved"),
         (http.put("/v1/kv?key=a").header("nomad-timeout-ms", "60001"), 400, "invalid", "60000"),
-        (http.get("/v1/range?prefix=a&start=b"), 400, "invalid", "prefix"),
+        (http.post("/v1/kv/incr").json(json!({"key": "a", "min": 2, "max": 1})), 400, "invalid", "min"),
         (http.get("/v1/range?page=abc"), 400, "invalid", "page"),
         (http.get("/v1/changes").header("last-event-id", "x"), 400, "invalid", "Last-Event-ID"),
         (http.get(&format!("/v1/kv?key=a&at={future}")), 400, "invalid", ""),

@@ -5,6 +5,7 @@
 mod support;
 
 mod access;
+mod additions;
 mod admin_parity;
 mod available_writes;
 mod browse;

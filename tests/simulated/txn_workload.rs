@@ -1,16 +1,18 @@
-//! A workload of multi-key transactions across the whole cluster: list appends and bank transfers.
+//! A workload of multi-key transactions across the whole cluster: list appends, bank transfers and bounded additions.
 //!
 //! | check | property |
 //! |---|---|
 //! | *accounts* | at every timestamp, the balances sum to the initial total |
+//! | *stock* | at every timestamp, each stock is within its bounds, and the stocks sum to the initial total; each committed addition has taken effect once, and no refused one has |
 //! | *serializable* | one serial order explains all reads of the lists, and agrees with the real-time order of requests and responses ([`check_transactions`]) |
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodenomad_client::Client;
+use nodenomad_client::{Client, Reading};
 use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::reports::history_checker::{self, check_transactions};
 use nodenomad_model::shard::evaluate::committed_at;
@@ -26,6 +28,10 @@ use super::wire_client::{WireClient, is_applied, key, put, unchanged};
 const LETTERS: [&str; 6] = ["a", "e", "j", "n", "r", "z"];
 /// The initial balance of each account.
 const INITIAL_BALANCE: i64 = 100;
+/// The initial value of each stock. It stays between 0 and twice this value, so additions often meet a bound.
+const INITIAL_STOCK: i64 = 2;
+/// Counts the commits that move stock.
+const MOVES: &str = "n/moves";
 /// The longest pause of a client, in milliseconds.
 const PAUSE_MS: u64 = 60;
 
@@ -37,6 +43,8 @@ pub struct TxnWorkload {
     stop: Cell<bool>,
     next: Cell<u64>,
     pub transfers: Cell<u64>,
+    /// The least and the greatest number of moves of stock that can have committed.
+    moves: Cell<(i64, i64)>,
     history: RefCell<Vec<history_checker::Transaction>>,
 }
 
@@ -71,6 +79,7 @@ impl TxnWorkload {
             stop: Cell::new(false),
             next: Cell::new(0),
             transfers: Cell::new(0),
+            moves: Cell::default(),
             history: RefCell::default(),
         });
         let first = work.worker(world, "first");
@@ -94,6 +103,13 @@ impl TxnWorkload {
         }
         let last = self.worker(world, "last");
         while !(last.check_total().await && last.read_lists(&LETTERS).await.is_some()) {}
+        while !last.check_stock().await {}
+        let counted = last.client.get(MOVES, 0).await.expect("the latest value is retained");
+        let (moves, (least, most)) = (counted.map_or(0, |value| number(Some(value))), self.moves.get());
+        assert!(
+            (least..=most).contains(&moves),
+            "stock: {moves} moves took effect, instead of {least} to {most}"
+        );
         let history = self.history.borrow();
         if let Err(anomaly) = check_transactions(&history) {
             let named = match &anomaly {
@@ -121,6 +137,18 @@ fn account(letter: &str) -> String {
     format!("{letter}/account")
 }
 
+fn stock(letter: &str) -> String {
+    format!("{letter}/stock")
+}
+
+fn add(name: &str, increment: wire::Increment) -> wire::Operation {
+    wire::Operation { change: Some(wire::operation::Change::Increment(increment)), ..put(name, "") }
+}
+
+fn is_expired(outcome: &wire::Outcome) -> bool {
+    matches!(&outcome.kind, Some(outcome::Kind::Refused(refused)) if refused.reason() == Refusal::Forgotten)
+}
+
 fn list(letter: &str) -> String {
     format!("{letter}/list")
 }
@@ -145,11 +173,13 @@ fn elements(found: Option<&Bytes>) -> Vec<u64> {
 impl Worker {
     async fn run(self) {
         while !self.work.stop.get() {
-            match self.rng.between(0, 100) {
+            match self.rng.between(0, 125) {
                 0..40 => self.append().await,
                 40..50 => _ = self.read_lists(&self.random_letters(4)).await,
                 50..90 => self.transfer().await,
-                _ => _ = self.check_total().await,
+                90..100 => _ = self.check_total().await,
+                100..120 => self.move_stock().await,
+                _ => _ = self.check_stock().await,
             }
             sleep(Duration::from_millis(self.rng.between(0, PAUSE_MS))).await;
         }
@@ -164,7 +194,8 @@ impl Worker {
     }
 
     async fn open_accounts(&self) -> bool {
-        let then = LETTERS.map(|letter| put(&account(letter), &INITIAL_BALANCE.to_string())).to_vec();
+        let mut then = LETTERS.map(|letter| put(&account(letter), &INITIAL_BALANCE.to_string())).to_vec();
+        then.extend(LETTERS.map(|letter| put(&stock(letter), &INITIAL_STOCK.to_string())));
         let begin = self.client.snapshot().await;
         is_applied(&self.client.commit(begin, wire::Transaction { then, ..Default::default() }).await)
     }
@@ -193,7 +224,9 @@ impl Worker {
         let mut values = Vec::new();
         for (n, name) in names.iter().enumerate() {
             if is_partial && n > 0 {
-                at = client.extend_snapshot(at, &ranges[..n], &ranges[n..=n]).await.ok()??;
+                let [earlier, next] = [&ranges[..n], &ranges[n..=n]]
+                    .map(|some| BTreeSet::from_iter(some.iter().cloned().map(Reading::from)));
+                at = client.extend_snapshot(at, &earlier, &next).await.ok()??;
             }
             values.push(self.client.get(name, at.0).await?);
         }
@@ -206,6 +239,30 @@ impl Worker {
         let sum: i64 = balances.into_iter().map(number).sum();
         assert_eq!(sum, INITIAL_BALANCE * LETTERS.len() as i64, "accounts: wrong total at {at}");
         true
+    }
+
+    /// Checks all stocks at one snapshot. Returns false if the snapshot has expired.
+    async fn check_stock(&self) -> bool {
+        let Some((at, found)) = self.read(&LETTERS.map(stock)).await else { return false };
+        let stocks: Vec<i64> = found.into_iter().map(number).collect();
+        let is_valid = stocks.iter().all(|stock| (0..=2 * INITIAL_STOCK).contains(stock))
+            && stocks.iter().sum::<i64>() == INITIAL_STOCK * LETTERS.len() as i64;
+        assert!(is_valid, "stock: {stocks:?} at {at}");
+        true
+    }
+
+    /// Takes from the first stock and adds 1 to each of the others, without a read.
+    async fn move_stock(&self) {
+        let letters = self.random_letters(3);
+        let change = |(n, letter): (usize, &&str)| {
+            let by = if n == 0 { 1 - letters.len() as i64 } else { 1 };
+            add(&stock(letter), wire::Increment::within(by, 0..=2 * INITIAL_STOCK))
+        };
+        let then = letters.iter().enumerate().map(change).chain([add(MOVES, wire::Increment::within(1, ..))]);
+        let transaction = wire::Transaction { then: then.collect(), ..Default::default() };
+        let outcome = self.client.commit(self.client.snapshot().await, transaction).await;
+        let (done, (least, most)) = (i64::from(is_applied(&outcome)), self.work.moves.get());
+        self.work.moves.set((least + done, most + done + i64::from(is_expired(&outcome))));
     }
 
     async fn transfer(&self) {
@@ -259,10 +316,9 @@ impl Worker {
         }
         let transaction = wire::Transaction { snapshot, relies_on, then, ..Default::default() };
         let outcome = self.client.commit(snapshot, transaction).await;
-        let is_expired = matches!(&outcome.kind, Some(outcome::Kind::Refused(refused)) if refused.reason() == Refusal::Forgotten);
         let recorded = match committed_at(&outcome) {
             Some(_) => history_checker::Outcome::Committed,
-            None if is_expired => history_checker::Outcome::Unknown,
+            None if is_expired(&outcome) => history_checker::Outcome::Unknown,
             None => history_checker::Outcome::Aborted,
         };
         self.record(begin, recorded, reads, appends);

@@ -76,6 +76,9 @@ impl Client {
 
     /// Like `Cluster::write`, but sends the leading operations to an outbox if their class requires it.
     pub(crate) async fn write(&self, operations: &[Operation]) -> Result<WriteOutcome, Error> {
+        if operations.iter().any(Operation::needs_bounds_version) {
+            Box::pin(self.require_bounds_version()).await?;
+        }
         let (mut is_available, mut leading) = self.leading_run(operations);
         while !is_available {
             let result = self.0.write(leading).await;
@@ -95,7 +98,7 @@ impl Client {
     /// Returns whether the first operation needs an outbox, and the operations up to the first that differs.
     pub(crate) fn leading_run<'a>(&self, operations: &'a [Operation]) -> (bool, &'a [Operation]) {
         let classes = self.classes();
-        // A conditional write takes the ordinary path, on which the node refuses it with the reason.
+        // A write with a condition or a bound takes the ordinary path, on which the node refuses it with the reason.
         let needs_outbox = |operation: &Operation| {
             classes.of_stored(&operation.key).writes == Writes::Available && to_available(operation).is_some()
         };
@@ -146,7 +149,7 @@ pub(crate) fn to_available(operation: &Operation) -> Option<AvailableWrite> {
     let (change, ttl_ms) = match operation.change.as_ref().filter(|_| operation.condition.is_none())? {
         operation::Change::Put(put) => (Change::Put(put.value.clone()), put.ttl_ms),
         operation::Change::Delete(_) => (Change::Delete(true), 0),
-        operation::Change::Increment(increment) => (Change::Increment(increment.by), increment.ttl_ms),
+        operation::Change::Increment(it) if !it.is_bounded() => (Change::Increment(it.by), it.ttl_ms),
         _ => return None,
     };
     Some(AvailableWrite { key: operation.key.clone(), seen: 0, ttl_ms, change: Some(change) })

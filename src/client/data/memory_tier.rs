@@ -178,7 +178,7 @@ impl Cluster {
                     let failed = wire::ConditionFailed { present, stamp, value, ..Default::default() };
                     return Ok(Some(WriteOutcome::ConditionFailed(failed)));
                 }
-                status => return Err(error_of(node, status)),
+                status => return Err(error_of(node, &operations[0], status)),
             }
         }
         Ok(Some(WriteOutcome::Applied { stamp, results }))
@@ -370,16 +370,17 @@ fn outcome(node: NodeId, operation: &Operation, result: MemoryResult) -> Result<
         (MemoryStatus::Done, Some(Change::Get(_))) => Ok(MemoryOutcome::Read(found)),
         (MemoryStatus::Done, _) => Ok(MemoryOutcome::Written { stamp, existed, number }),
         (MemoryStatus::ConditionFailed, _) if !value_left_out => Ok(MemoryOutcome::ConditionFailed(found)),
-        (status, _) => Err(error_of(node, status)),
+        (status, _) => Err(error_of(node, operation, status)),
     }
 }
 
 /// The error for an operation that has no usable result.
-fn error_of(node: NodeId, status: MemoryStatus) -> Error {
+fn error_of(node: NodeId, operation: &Operation, status: MemoryStatus) -> Error {
     let failure = |code, message: &str| Cause::Failure { node, code, message: message.to_owned() };
     match status {
         MemoryStatus::NotANumber => Error::Invalid(Cause::Refused { node, reason: Refusal::NotANumber }),
         MemoryStatus::Overflow => Error::Invalid(Cause::Refused { node, reason: Refusal::Overflow }),
+        MemoryStatus::BoundExceeded => Error::bound_exceeded(operation.key.clone()),
         MemoryStatus::Full => Error::Full(failure(FailureCode::FailureFull, MEMORY_FULL)),
         MemoryStatus::TooLarge => Error::Invalid(failure(
             FailureCode::FailureTooLarge,

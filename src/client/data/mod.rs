@@ -1,6 +1,7 @@
 //! Reads and writes beyond a single key on disk: batches, scans, transactions, the memory tier and available writes.
 
 pub(super) mod claim;
+pub(super) mod bounds;
 pub(super) mod batch;
 pub(super) mod range;
 pub(super) mod count;

@@ -18,14 +18,22 @@ impl Client {
     pub async fn multi_get(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Value>>, Error> {
         let keys = keys.iter().map(|key| self.1.key(key.as_ref())).collect::<Result<Vec<Key>, _>>()?;
         let (_, rows) = self.get_latest_rows(&keys, &|_| Ok(())).await?;
-        let value = |key: &Key| match rows.get(key).and_then(Option::as_ref) {
+        keys.iter().map(|key| self.plain_value(&rows, key)).collect()
+    }
+
+    /// Returns the value that `rows` has for a key, and refuses a collection.
+    pub(crate) fn plain_value(
+        &self,
+        rows: &BTreeMap<Key, Option<FoundRow>>,
+        key: &Key,
+    ) -> Result<Option<Value>, Error> {
+        match rows.get(key).and_then(Option::as_ref) {
             Some(FoundRow { kind: RowKind::Value, value }) => Ok(Some(value.clone())),
             Some(FoundRow { kind: RowKind::Collection, .. }) => {
                 Err(self.refusal(format!("the key {} holds a collection", key.name().escape_ascii())))
             }
             _ => Ok(None),
-        };
-        keys.iter().map(value).collect()
+        }
     }
 
     /// Like [`Client::multi_get`], with the rows and the `meter` of [`Client::get_rows`]. Also returns the timestamp of

@@ -274,6 +274,8 @@ fn split_response(node: NodeId, response: Result<Reply, AttemptError>, count: us
         Some(outcome::Kind::Applied(applied)) if applied.results.len() == 1 => {
             SharedAttempt::Applied(Timestamp(outcome.stamp), applied.results)
         }
+        // The shard has stored this outcome, and reports it again to the write's own request.
+        Some(outcome::Kind::BoundExceeded(_)) => SharedAttempt::Skipped,
         Some(_) => SharedAttempt::Failed(node, garbled()),
     };
     let error = match response {

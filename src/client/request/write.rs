@@ -182,6 +182,7 @@ impl Cluster {
                 Err(Error::Unknown(Cause::FailedAfterDoubt { node }))
             }
             Some(outcome::Kind::ConditionFailed(failed)) => Ok(Ok(WriteOutcome::ConditionFailed(failed))),
+            Some(outcome::Kind::BoundExceeded(exceeded)) => Err(Error::bound_exceeded(exceeded.key)),
             Some(outcome::Kind::Refused(refused)) => {
                 if refused.reason() == Refusal::WrongEpoch {
                     self.set_epoch(response.route.shard, refused.epoch);

@@ -41,6 +41,7 @@ pub enum Code {
     WrongType,
     NotANumber,
     Overflow,
+    BoundExceeded,
     ClusterVersion,
     TooOld,
     ConditionFailed,
@@ -102,6 +103,9 @@ impl Code {
             }
             Code::Overflow => {
                 (409, Grpc::FailedPrecondition, 2, "keep the sum within a signed 64-bit integer")
+            }
+            Code::BoundExceeded => {
+                (409, Grpc::FailedPrecondition, 1, "read the number, and add an amount that fits the bounds")
             }
             Code::ClusterVersion => {
                 (409, Grpc::FailedPrecondition, 2, "nomad upgrade shows what each node supports")
@@ -262,7 +266,9 @@ impl Problem {
         }
         match error.cause() {
             Cause::Changed { key } | Cause::Held { key } => problem.key = Some(key.clone()),
-            Cause::NotANumber { key } | Cause::SumTooLarge { key } => problem.key = Some(key.clone()),
+            Cause::NotANumber { key } | Cause::SumTooLarge { key } | Cause::BoundExceeded { key } => {
+                problem.key = Some(key.clone())
+            }
             Cause::Undecided { name, .. } => problem.transaction = Some(name.to_string()),
             Cause::Partial { applied, .. } => {
                 problem.is_partial = true;
@@ -418,6 +424,7 @@ fn code_of(error: &Error) -> Code {
             | Cause::TransactionBytes { .. } => Code::TooLarge,
             Cause::Refused { reason: Refusal::NotANumber, .. } | Cause::NotANumber { .. } => Code::NotANumber,
             Cause::Refused { reason: Refusal::Overflow, .. } | Cause::SumTooLarge { .. } => Code::Overflow,
+            Cause::BoundExceeded { .. } => Code::BoundExceeded,
             _ => Code::Invalid,
         },
     }

@@ -1,5 +1,6 @@
 //! The gRPC services for data, and the standard services for health checks and reflection.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use nodenomad_api::data::{batch, changes, collections, convert, coordination, pu
 use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, OrProblem, Problem};
+use nodenomad_client::Reading;
 use nodenomad_gateway::Host;
 use nodenomad_model::clock::time::Timestamp;
 use tonic::codec::CompressionEncoding::Gzip;
@@ -42,6 +44,7 @@ const SERVICES: [&str; 6] = [
 ];
 /// See `GatewaysResponse.features` in kv.proto. Add a name for each new method, and for each new field of a request.
 const FEATURES: &[&str] = &[
+    "add",
     "allow_accepted",
     "batch",
     "count",
@@ -70,6 +73,7 @@ pub fn router(host: &Host) -> Router {
         .route("/nomad.v1.Kv/Put", unary_with_limit(PUT_MAX_BYTES, put))
         .route("/nomad.v1.Kv/Delete", unary_with_limit(BODY_MAX_BYTES, delete))
         .route("/nomad.v1.Kv/Incr", unary(incr))
+        .route("/nomad.v1.Kv/Add", unary(add))
         .route("/nomad.v1.Kv/GetMany", unary(get_many))
         .route("/nomad.v1.Kv/Expire", unary(expire))
         .route("/nomad.v1.Kv/Batch", unary_with_limit(BODY_MAX_BYTES, write_batch))
@@ -184,6 +188,13 @@ pub async fn incr(call: Call, request: proto::IncrRequest) -> Result<proto::Incr
     Ok(proto::IncrResponse { value: result.value, ts, accepted_copies: 0 })
 }
 
+async fn add(call: Call, request: proto::AddRequest) -> Result<proto::IncrResponse, Problem> {
+    let operation = proto::Operation { key: request.key, kind: request.add.map(Kind::Add) };
+    let written = write::write(&call, operation, None, request.id).await?;
+    let (ts, result) = written.refuse_accepted()?.unconditional()?;
+    Ok(proto::IncrResponse { value: result.value, ts, accepted_copies: 0 })
+}
+
 async fn expire(call: Call, request: proto::ExpireRequest) -> Result<proto::ExpireResponse, Problem> {
     write::expire(&call, request).await
 }
@@ -234,7 +245,13 @@ async fn snapshot(call: Call, request: proto::SnapshotRequest) -> Result<proto::
         call.note_leader(reading[0].start.name());
         return Ok(proto::SnapshotResponse { at: first.at.0, partial: first.is_partial });
     }
-    let earlier = convert::ranges(&request.earlier)?;
+    let mut limits = request.limits.into_iter();
+    let mut with_limit = |range| {
+        let limit = limits.next().unwrap_or(0);
+        Reading { range, limit: (limit != 0).then_some(limit.unsigned_abs()), reverse: limit < 0 }
+    };
+    let reading: BTreeSet<Reading> = reading.into_iter().map(&mut with_limit).collect();
+    let earlier: BTreeSet<Reading> = convert::ranges(&request.earlier)?.into_iter().map(with_limit).collect();
     let at = call
         .client()
         .extend_snapshot(Timestamp(request.extend), &earlier, &reading)

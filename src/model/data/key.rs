@@ -62,7 +62,7 @@ pub struct Database(u8);
 pub struct Key(Bytes);
 
 /// A half-open range of keys.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyRange {
     /// The first key, inclusive.
     pub start: Key,

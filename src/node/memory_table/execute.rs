@@ -109,6 +109,7 @@ impl Table {
                 let (existed, stamp, value) = (found.present, found.stamp, found.value);
                 return MemoryResult { existed, stamp, value, ..failed(MemoryStatus::ConditionFailed) };
             }
+            Err(EvaluationFailure::BoundExceeded(_)) => return failed(MemoryStatus::BoundExceeded),
             Err(EvaluationFailure::Refused(Refusal::Overflow)) => return failed(MemoryStatus::Overflow),
             Err(EvaluationFailure::Refused(_)) => return failed(MemoryStatus::NotANumber),
         };

@@ -44,7 +44,7 @@ pub async fn write(
             let it: proto::IncrResponse = http.call("Kv/Incr", &request).await.map_err(code)?;
             (true, it.ts, None, false, it.value)
         }
-        Kind::Get(_) => unreachable!("a get is not a write"),
+        other => unreachable!("the model makes no single write of {other:?}"),
     };
     let results = vec![proto::OperationResult { row, existed, value }];
     Ok(proto::TxnResponse { done, ts, results, results_missing: false })

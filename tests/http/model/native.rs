@@ -57,6 +57,7 @@ pub async fn txn(client: &Client, request: &proto::TxnRequest) -> Outcome {
         }
         Kind::Delete(_) => BranchOperation::Delete { key },
         Kind::Incr(proto::IncrOperation { by, .. }) => BranchOperation::Incr { key, by },
+        other => unreachable!("the model does not generate {other:?}"),
     };
     let branches = Branches {
         conditions: request.conditions.iter().map(condition).collect(),

@@ -170,6 +170,7 @@ impl Reference {
                 result.value = number.checked_add(incr.by).ok_or("overflow")?;
                 row(result.value.to_string().into(), old.map_or(0, |row| row.expires_at_ms))
             }
+            other => unreachable!("the model does not generate {other:?}"),
         };
         Ok((result, version))
     }

@@ -152,6 +152,7 @@ fn operation_json(operation: &proto::Operation) -> Value {
         Kind::Put(put) => json!({ "put": with(object(&[key, ("value", &put.value)]), "ttl_ms", put.ttl_ms) }),
         Kind::Delete(_) => json!({ "del": object(&[key]) }),
         Kind::Incr(incr) => json!({ "incr": with(object(&[key]), "by", incr.by) }),
+        other => unreachable!("the model does not generate {other:?}"),
     }
 }
 

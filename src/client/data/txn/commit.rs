@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | applied | committed once, at that timestamp | returns the result |
 //! | conflict | nothing was changed; the read set has changed | returns the error |
+//! | bound exceeded | nothing was changed | returns the error |
 //! | busy, ended, or another transient rejection | nothing was changed | sends the transaction under a new ID |
 //! | connection lost, member unresponsive, UNKNOWN | it may commit, now or later | sends the same ID with `again` |
 //!
@@ -287,6 +288,9 @@ impl Client {
         mut transaction: Transaction,
         mut on_finalize: impl FnMut(&FinalizedTxn) -> Result<(), E>,
     ) -> Result<Committed, E> {
+        if transaction.then.iter().chain(&transaction.otherwise).any(wire::Operation::needs_bounds_version) {
+            Box::pin(self.require_bounds_version()).await?;
+        }
         let mut retry = self.0.write_retry(|| transaction.encoded_len());
         loop {
             let finalized = self.0.finalize(&mut retry, transaction).await?;
@@ -429,6 +433,7 @@ impl Cluster {
                 Ok(Ok(CommitResult::Committed(Committed { stamp, otherwise, results })))
             }
             Some(outcome::Kind::Conflict(conflict)) => Ok(changed(conflict)),
+            Some(outcome::Kind::BoundExceeded(exceeded)) => Ok(Err(Error::bound_exceeded(exceeded.key))),
             Some(outcome::Kind::Ended(_)) => Ok(Ok(CommitResult::Aborted)),
             Some(outcome::Kind::Refused(refused)) => Err(AttemptError::Refused(node, refused.reason())),
             _ => Err(AttemptError::Lost(Cause::Garbled { node, what: "it is not the outcome of a commit" })),

@@ -10,13 +10,12 @@ use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::shard::txn::ABSENT_KEYS_MAX;
 use nodenomad_model::wire::operation::Change;
-use nodenomad_model::wire::{
-    self, Increment, Operation, Put, ReadSetEntry, Span, Transaction, read_set_entry,
-};
+use nodenomad_model::wire::{Increment, Operation, Put, ReadSetEntry, Span, Transaction, read_set_entry};
 
 use super::{TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES};
 use crate::data::range::{RangeQuery, Row};
 use crate::error::Cause;
+use crate::kv::Value;
 
 /// The read set and buffered writes of a transaction. A draft can be saved, for example in a file, and
 /// resumed later with [`Client::resume`](crate::Client::resume).
@@ -28,6 +27,8 @@ pub struct Draft {
     /// The ranges in the read set, by start and end key, each with the earliest expiry time of its rows.
     spans: BTreeMap<(Key, Option<Key>), u64>,
     changes: BTreeMap<Key, Change>,
+    /// The key of the first addition. It becomes the primary key, which takes no lock.
+    first_added: Option<Key>,
     /// The writes that commit at lower timestamps than `changes`; see [`nodenomad_model::shard::layers`].
     earlier_layers: Vec<Operation>,
     /// Size of the buffered keys and values, in bytes.
@@ -133,6 +134,47 @@ impl Draft {
         self.changes.insert(key, change);
         self.bytes = bytes;
         self.check_keys()
+    }
+
+    /// Combines an increment with the write that is already buffered for the key.
+    pub(super) fn increment(&mut self, key: Key, increment: Increment) -> Result<(), Cause> {
+        let change = add(&key, self.change(&key), increment)?;
+        self.put(key, change)
+    }
+
+    /// Like [`Draft::increment`], for a key that the transaction has not read.
+    pub(super) fn add(&mut self, key: Key, increment: Increment) -> Result<(), Cause> {
+        self.increment(key.clone(), increment)?;
+        self.first_added.get_or_insert(key);
+        Ok(())
+    }
+
+    /// Buffers a put that keeps the expiry time which the key has after the transaction's earlier writes.
+    pub(super) fn put_keeping_expiry(&mut self, key: Key, put: Put) -> Result<(), Cause> {
+        let put = match self.change(&key) {
+            Some(Change::Put(earlier)) => Put { value: put.value, kind: put.kind, ..earlier.clone() },
+            Some(Change::Delete(_)) => put,
+            _ => Put { keeps_expiry: true, ..put },
+        };
+        self.put(key, Change::Put(put))
+    }
+
+    /// Applies the buffered write of a key to its value in the snapshot.
+    pub(super) fn overlay_value(&self, key: &Key, stored: Option<Value>) -> Result<Option<Value>, Cause> {
+        let Some(change) = self.change(key) else { return Ok(stored) };
+        let row = |it: Value| Row {
+            key: key.to_name(),
+            value: it.value,
+            stamp: it.stamp,
+            expires_at_ms: it.expires_at_ms,
+        };
+        let own = apply_change(key, change, stored.map(row))?;
+        Ok(own.map(|it| Value { value: it.value, stamp: it.stamp, expires_at_ms: it.expires_at_ms }))
+    }
+
+    /// Whether the buffered write of a key makes its stored value irrelevant.
+    pub(super) fn overwrites(&self, key: &Key) -> bool {
+        matches!(self.change(key), Some(Change::Put(_) | Change::Delete(_)))
     }
 
     pub(super) fn end_layer(&mut self) {
@@ -248,11 +290,16 @@ impl Draft {
             let what = Some(read_set_entry::What::Span(Span { start: start.to_bytes(), end }));
             ReadSetEntry { what, there: false, ends_at_ms: *ends_at_ms }
         });
-        let last_layer = self.changes.iter().map(|(key, change)| Operation {
-            key: key.to_bytes(),
-            condition: None,
-            change: Some(change.clone()),
-        });
+        let primary = self.first_added.as_ref().filter(|_| self.earlier_layers.is_empty());
+        let others = self.changes.iter().filter(|(key, _)| Some(*key) != primary);
+        let last_layer =
+            primary.and_then(|key| self.changes.get_key_value(key)).into_iter().chain(others).map(
+                |(key, change)| Operation {
+                    key: key.to_bytes(),
+                    condition: None,
+                    change: Some(change.clone()),
+                },
+            );
         let then = self.earlier_layers.iter().cloned().chain(last_layer).map(|mut operation| {
             if self.is_removal && matches!(operation.change, Some(Change::Put(_))) {
                 operation.mark_as_removal();
@@ -286,8 +333,13 @@ impl Draft {
             }
         }
         for operation in stored.then {
-            let change = operation.change.ok_or(Cause::NoDraft)?;
-            draft.put(Key::from_internal(operation.key)?, change)?;
+            let key = Key::from_internal(operation.key)?;
+            match operation.change.ok_or(Cause::NoDraft)? {
+                Change::Increment(increment) if !draft.read_keys.contains_key(&key) => {
+                    draft.add(key, increment)?
+                }
+                change => draft.put(key, change)?,
+            }
         }
         Ok(draft)
     }
@@ -318,32 +370,28 @@ pub(super) fn sum(key: &Key, value: Option<&Bytes>, by: i64) -> Result<i64, Caus
     number.checked_add(by).ok_or_else(|| Cause::SumTooLarge { key: key.to_name() })
 }
 
-/// Combines an increment with the write that is already buffered for the key.
-pub(super) fn add(key: &Key, before: Option<&Change>, by: i64) -> Result<Change, Cause> {
-    Ok(match before {
-        Some(Change::Put(put)) => {
-            let value = Bytes::from(sum(key, Some(&put.value), by)?.to_string());
-            Change::Put(Put {
-                value,
-                ttl_ms: put.ttl_ms,
-                expires_at_ms: put.expires_at_ms,
-                ..Default::default()
-            })
+/// Returns the one write that has the effect of `before` and then `increment`.
+fn add(key: &Key, before: Option<&Change>, increment: Increment) -> Result<Change, Cause> {
+    let (put, old) = match before {
+        Some(Change::Put(put)) => (put.clone(), Some(&put.value)),
+        Some(Change::Delete(_)) => (Put::default(), None),
+        Some(Change::Increment(earlier)) => {
+            let both = earlier.followed_by(&increment).map(Change::Increment);
+            return both.ok_or_else(|| Cause::SumTooLarge { key: key.to_name() });
         }
-        Some(Change::Delete(_)) => {
-            Change::Put(wire::Put { value: Bytes::from(by.to_string()), ttl_ms: 0, ..Default::default() })
-        }
-        Some(Change::Increment(add)) => {
-            let by = add.by.checked_add(by).ok_or_else(|| Cause::SumTooLarge { key: key.to_name() })?;
-            Change::Increment(Increment { by, ..Default::default() })
-        }
-        _ => Change::Increment(Increment { by, ..Default::default() }),
-    })
+        _ => return Ok(Change::Increment(increment)),
+    };
+    let number = sum(key, old, increment.by)?;
+    match increment.allows(number) {
+        true => Ok(Change::Put(Put { value: Bytes::from(number.to_string()), ..put })),
+        false => Err(Cause::BoundExceeded { key: key.to_name() }),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodenomad_model::wire;
     use proptest::prelude::*;
 
     fn key(name: &str) -> Key {
@@ -390,19 +438,33 @@ mod tests {
     #[test]
     fn increments_are_combined() {
         let name = key("n");
-        let once = add(&name, None, 3).unwrap();
+        let by = |by| Increment::within(by, ..);
+        let once = add(&name, None, by(3)).unwrap();
         assert_eq!(
-            add(&name, Some(&once), -1).unwrap(),
+            add(&name, Some(&once), by(-1)).unwrap(),
             Change::Increment(Increment { by: 2, ..Default::default() })
         );
         let deleted = Change::Delete(wire::Delete {});
         assert_eq!(
-            add(&name, Some(&deleted), 3).unwrap(),
+            add(&name, Some(&deleted), by(3)).unwrap(),
             Change::Put(Put { value: "3".into(), ttl_ms: 0, ..Default::default() })
         );
         let text = Change::Put(Put { value: "x".into(), ttl_ms: 0, ..Default::default() });
-        assert!(matches!(add(&name, Some(&text), 1), Err(Cause::NotANumber { .. })));
+        assert!(matches!(add(&name, Some(&text), by(1)), Err(Cause::NotANumber { .. })));
+        let below = add(&name, Some(&deleted), Increment::within(-1, 0..));
+        assert!(matches!(below, Err(Cause::BoundExceeded { .. })));
         assert!(matches!(sum(&name, Some(&"9223372036854775807".into()), 1), Err(Cause::SumTooLarge { .. })));
+    }
+
+    #[test]
+    fn the_first_addition_is_the_primary_key() {
+        let mut draft = Draft::default();
+        put(&mut draft, "a", "order");
+        draft.add(key("z"), Increment::within(-1, 0..)).unwrap();
+        draft.add(key("m"), Increment::within(1, ..)).unwrap();
+        let keys: Vec<Bytes> = draft.to_wire().then.into_iter().map(|operation| operation.key).collect();
+        assert_eq!(keys, ["z", "a", "m"].map(|name| key(name).to_bytes()));
+        assert_eq!(Draft::from_wire(draft.to_wire()).unwrap(), draft);
     }
 
     #[test]

@@ -14,6 +14,7 @@
 //!   `cluster::first_read::a_partial_snapshot_advances_or_restarts`,
 //!   `cluster::first_read::a_later_shard_with_a_faster_clock_advances_the_timestamp`.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -38,10 +39,27 @@ use crate::request::retry::{Retry, RetryKind};
 pub(super) const RESTARTS_MAX: u32 = 8;
 /// The slower of the two requests gets as long again as the faster one took, and at least this time.
 const GRACE_MIN: Duration = Duration::from_millis(50);
-/// A partial snapshot with more keys and ranges restarts instead of growing.
-const RANGES_MAX: usize = 1000;
+/// A partial snapshot with more keys and ranges restarts instead of advancing, and names only so many in its next run.
+pub(super) const RANGES_MAX: usize = 1000;
 /// A partial snapshot with more rows restarts instead of advancing.
 const ROWS_MAX: u64 = 10_000;
+
+/// One read of a transaction. Rows beyond the limit do not affect its result, so they need not be fresh.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Reading {
+    /// The keys.
+    pub range: KeyRange,
+    /// How many plain values a scan reads at most.
+    pub limit: Option<u64>,
+    /// Whether the limit counts from the end of the range.
+    pub reverse: bool,
+}
+
+impl From<KeyRange> for Reading {
+    fn from(range: KeyRange) -> Reading {
+        Reading { range, limit: None, reverse: false }
+    }
+}
 
 /// The timestamp that a first read has chosen.
 pub struct FirstTimestamp {
@@ -100,30 +118,42 @@ impl Client {
     pub async fn extend_snapshot(
         &self,
         at: Timestamp,
-        earlier: &[KeyRange],
-        reading: &[KeyRange],
+        earlier: &BTreeSet<Reading>,
+        reading: &BTreeSet<Reading>,
     ) -> Result<Option<Timestamp>, Error> {
-        if reading.iter().all(|range| range.is_empty()) {
+        let ranges: Vec<KeyRange> = reading.iter().map(|read| read.range.clone()).collect();
+        if ranges.iter().all(KeyRange::is_empty) {
+            return Ok(Some(at));
+        }
+        let fresh = self.0.fresh_timestamp(self.0.timeout, &ranges).await?;
+        if fresh <= at || self.has_same_rows(reading, [at, fresh]).await? {
             return Ok(Some(at));
         }
         if earlier.len() > RANGES_MAX {
             return Ok(None);
-        }
-        let fresh = self.0.fresh_timestamp(self.0.timeout, reading).await?;
-        if fresh <= at || self.has_same_rows(reading, [at, fresh]).await? {
-            return Ok(Some(at));
         }
         let is_valid = planted(Bug::ReadsNotRefreshed) || self.has_same_rows(earlier, [at, fresh]).await?;
         Ok(is_valid.then_some(fresh))
     }
 
     /// Unlike validation, a read at the later timestamp notices expiry, and keeps the shards from committing below it.
-    async fn has_same_rows(&self, ranges: &[KeyRange], times: [Timestamp; 2]) -> Result<bool, Error> {
+    async fn has_same_rows(&self, reads: &BTreeSet<Reading>, times: [Timestamp; 2]) -> Result<bool, Error> {
         let mut rows = 0;
-        for range in ranges {
+        for read in reads {
             let [mut before, mut after] = times.map(|at| {
                 let options = ReadOptions { at: Some(at), ..ReadOptions::default() };
-                self.range_with_types(RangeQuery { options, ..RangeQuery::new(range.clone()) })
+                let query = RangeQuery {
+                    range: read.range.clone(),
+                    limit: read.limit,
+                    reverse: read.reverse,
+                    options,
+                };
+                // The scan has skipped the collections, so they must not use up its limit.
+                if read.limit.is_some() {
+                    self.range_without_values(query)
+                } else {
+                    self.range_with_types(query)
+                }
             });
             loop {
                 let row = before.try_next().await?;
@@ -144,7 +174,7 @@ impl Txn {
     /// Returns a snapshot that is fresh for the keys that `reading` returns.
     pub(super) async fn snapshot_for(
         &self,
-        reading: impl FnOnce() -> Vec<KeyRange>,
+        reading: impl FnOnce() -> Vec<Reading>,
     ) -> Result<Snapshot, Error> {
         if self.0.named.is_some() && !self.0.at.initialized() {
             let partial = self.partial_timestamp(reading()).await;
@@ -158,18 +188,22 @@ impl Txn {
     /// Returns `None` unless the snapshot is partial. A read names its keys before it starts, so its result remains
     /// valid if a concurrent read advances the timestamp.
     #[compile_once]
-    async fn partial_timestamp(&self, reading: Vec<KeyRange>) -> Result<Option<Timestamp>, Error> {
+    async fn partial_timestamp(&self, reading: Vec<Reading>) -> Result<Option<Timestamp>, Error> {
         let Some(named) = &self.0.named else { return Ok(None) };
         let mut named = named.lock().await;
-        if self.0.at.initialized() || reading.len() > RANGES_MAX || !reading.iter().all(is_listable) {
+        if self.0.at.initialized()
+            || reading.len() > RANGES_MAX
+            || !reading.iter().all(|read| is_listable(&read.range))
+        {
             return Ok(None);
         }
-        let added: Vec<KeyRange> = reading.into_iter().filter(|range| !named.contains(range)).collect();
+        let added: BTreeSet<Reading> = reading.into_iter().filter(|read| !named.contains(read)).collect();
         let current = self.with_draft(|draft| Ok(draft.snapshot()))?;
         let at = match current {
             Some(at) => self.0.client.extend_snapshot(at, &named, &added).await?,
             None => {
-                let ranges = [&added[..], &named[..]].concat();
+                let ranges: Vec<KeyRange> =
+                    added.iter().chain(named.iter()).map(|read| read.range.clone()).collect();
                 let first = self.0.client.first_timestamp(&ranges).await?;
                 if !first.is_partial {
                     let _ = self.0.at.set(first.at); // A concurrent explicit snapshot takes precedence.

@@ -42,7 +42,8 @@ mod branches;
 mod strict;
 mod first_read;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeBounds;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -54,7 +55,7 @@ use nodenomad_model::data::key::{Database, Key, KeyRange};
 use nodenomad_model::data::row::RowKind;
 use nodenomad_model::shard::txn::{KEYS_MAX, TransactionName, WRITTEN_MAX_BYTES};
 use nodenomad_model::wire::operation::Change;
-use nodenomad_model::wire::{Delete, Put};
+use nodenomad_model::wire::{Delete, Increment, Put};
 use nodenomad_net::compile_once;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -67,9 +68,10 @@ use crate::request::retry::{Retry, RetryKind};
 pub use branches::{BranchOperation, BranchOutcome, BranchResult, Branches};
 pub use commit::{Committed, FinalizedTxn, TransactionOutcome};
 pub use draft::{Draft, PlannedWrite};
+pub use first_read::Reading;
 pub use snapshot::Snapshot;
 
-use first_read::RESTARTS_MAX;
+use first_read::{RANGES_MAX, RESTARTS_MAX};
 
 /// Maximum number of keys that one transaction can read and write. Each row that a range scan returns counts
 /// as a key.
@@ -92,7 +94,7 @@ struct TxnState {
     /// Unset while the snapshot is partial. The draft then has the timestamp.
     at: OnceCell<Timestamp>,
     /// The keys for which a partial snapshot is fresh. `None` if the snapshot must not be partial.
-    named: Option<tokio::sync::Mutex<Vec<KeyRange>>>,
+    named: Option<tokio::sync::Mutex<BTreeSet<Reading>>>,
     /// `None` after the transaction has ended.
     draft: Mutex<Option<Draft>>,
     /// Set if the snapshot is older than the retained history, or is partial and cannot advance. The transaction
@@ -129,7 +131,7 @@ impl Client {
     {
         let mut attempts = TxnAttempts::new(self);
         let mut restarts = 0;
-        let mut named: Vec<KeyRange> = Vec::new();
+        let mut named = BTreeSet::new();
         loop {
             let txn = self.start_txn(Draft::default(), (restarts < RESTARTS_MAX).then(|| named.clone()));
             let result = work(txn.clone()).await;
@@ -164,7 +166,7 @@ impl Client {
         self.start_txn(draft, None)
     }
 
-    fn start_txn(&self, draft: Draft, named: Option<Vec<KeyRange>>) -> Txn {
+    fn start_txn(&self, draft: Draft, named: Option<BTreeSet<Reading>>) -> Txn {
         let at = draft.snapshot().map_or_else(OnceCell::new, |at| OnceCell::new_with(Some(at)));
         Txn(Arc::new(TxnState {
             client: self.clone(),
@@ -184,18 +186,23 @@ impl Txn {
     /// the snapshot. The transaction's own writes have timestamp zero.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
         let key = self.database().key(key)?;
-        let own = self.with_draft(|draft| Ok(draft.change(&key).cloned()))?;
-        let own_value = |value| Some(Value { value, stamp: Timestamp::ZERO, expires_at_ms: None });
-        match own {
-            Some(Change::Put(put)) => Ok(own_value(put.value)),
-            Some(Change::Delete(_)) => Ok(None),
-            Some(Change::Increment(add)) => {
-                let found = self.read(&key, false).await?;
-                let sum = draft::sum(&key, found.as_ref().map(|found| &found.value), add.by);
-                Ok(own_value(Bytes::from(sum.map_err(Error::Invalid)?.to_string())))
-            }
-            _ => self.read(&key, false).await,
-        }
+        let is_overwritten = self.with_draft(|draft| Ok(draft.overwrites(&key)))?;
+        let stored = if is_overwritten { None } else { self.read(&key, false).await? };
+        self.with_draft(|draft| draft.overlay_value(&key, stored))
+    }
+
+    /// Like [`Txn::get`] for each of the keys, in one round of requests. The values are in the order of `keys`.
+    pub async fn multi_get(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Value>>, Error> {
+        let keys =
+            keys.iter().map(|key| self.database().key(key.as_ref())).collect::<Result<Vec<Key>, _>>()?;
+        let unknown: Vec<Key> =
+            self.with_draft(|draft| Ok(keys.iter().filter(|key| !draft.overwrites(key)).cloned().collect()))?;
+        let rows = if unknown.is_empty() { BTreeMap::new() } else { self.get_many(&unknown).await? };
+        let value = |key: &Key| -> Result<Option<Value>, Error> {
+            let stored = self.0.client.plain_value(&rows, key)?;
+            self.with_draft(|draft| draft.overlay_value(key, stored))
+        };
+        keys.iter().map(value).collect()
     }
 
     /// Reads several keys from the snapshot, including collections, and adds them to the read set. Ignores
@@ -211,7 +218,7 @@ impl Txn {
         keys: &[Key],
         meter: &Meter<'_>,
     ) -> Result<BTreeMap<Key, Option<FoundRow>>, Error> {
-        let at = self.snapshot_for(|| keys.iter().map(KeyRange::of).collect()).await?.at();
+        let at = self.snapshot_for(|| keys.iter().map(|key| KeyRange::of(key).into()).collect()).await?.at();
         let options = ReadOptions { at: Some(at), ..ReadOptions::default() };
         let found = self
             .0
@@ -328,8 +335,9 @@ impl Txn {
     /// applies only up to the last returned row.
     pub async fn range(&self, query: RangeQuery) -> Result<Vec<Row>, Error> {
         let query = RangeQuery { range: query.range.within_keyspace(), ..query };
-        let at = self.snapshot_for(|| vec![query.range.clone()]).await?;
         let wanted = self.with_draft(|draft| Ok(draft.rows_to_fetch(&query)))?;
+        let reading = || vec![Reading { range: query.range.clone(), limit: wanted, reverse: query.reverse }];
+        let at = self.snapshot_for(reading).await?;
         let mut stream = at.range(RangeQuery { limit: wanted, ..query.clone() });
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while let Some(row) = stream.try_next().await.map_err(|error| self.record_if_too_old(error))? {
@@ -355,6 +363,32 @@ impl Txn {
         self.change(kv::put(self.database(), key, value.into(), Some(ttl))?)
     }
 
+    /// Like [`Txn::put`], but an existing value passes on its expiry time, even if that is "never". This reads nothing.
+    /// A new key expires after `ttl`, or as its class says. The commit requires cluster version 6.
+    pub fn put_keeping_ttl(
+        &self,
+        key: &[u8],
+        value: impl Into<Bytes>,
+        ttl: Option<Duration>,
+    ) -> Result<(), Error> {
+        let change = kv::put(self.database(), key, value.into(), ttl)?.change;
+        let Some(Change::Put(put)) = change else { unreachable!("the operation is a put") };
+        let key = self.database().key(key)?;
+        self.with_draft(|draft| draft.put_keeping_expiry(key, put))
+    }
+
+    /// Adds `by` to the decimal integer that a key holds when the transaction commits. A missing key counts as 0.
+    /// Unlike [`Txn::incr`], this reads nothing, so other writes of the key are no conflict, unless the transaction also
+    /// reads it. Add to the most popular key first: that key takes no lock.
+    ///
+    /// If the sum is outside `bounds`, such as `0..`, the commit writes nothing, and fails with [`Cause::BoundExceeded`].
+    /// [`Client::txn`] does not run its closure again. Pass `..` for no bounds; others require cluster version 6. A later
+    /// put or delete of the key replaces the addition.
+    pub fn add(&self, key: &[u8], by: i64, bounds: impl RangeBounds<i64>) -> Result<(), Error> {
+        let key = self.database().key(key)?;
+        self.with_draft(|draft| draft.add(key, Increment::within(by, bounds)))
+    }
+
     /// Deletes a key when the transaction commits.
     pub fn delete(&self, key: &[u8]) -> Result<(), Error> {
         self.change(kv::delete(self.database(), key)?)
@@ -368,10 +402,7 @@ impl Txn {
         let found = self.get(key).await?;
         let key = self.database().key(key)?;
         let sum = draft::sum(&key, found.as_ref().map(|found| &found.value), by).map_err(Error::Invalid)?;
-        self.with_draft(|draft| {
-            let change = draft::add(&key, draft.change(&key), by)?;
-            draft.put(key, change)
-        })?;
+        self.with_draft(|draft| draft.increment(key, Increment::within(by, ..)))?;
         Ok(sum)
     }
 
@@ -464,7 +495,8 @@ impl Txn {
         self.0.name.lock().clone()
     }
 
-    /// Returns the commit timestamp, or `None` if the transaction has not committed.
+    /// Returns the commit timestamp, or `None` if the transaction has not committed. To get it from
+    /// [`Client::txn`], return the transaction from the closure.
     pub fn committed_at(&self) -> Option<Timestamp> {
         self.0.committed_at.get().copied()
     }
@@ -504,8 +536,8 @@ impl Txn {
         matches!(*self.0.restart_cause.lock(), Some(Error::Conflict(_)))
     }
 
-    fn named_ranges(&self) -> Option<Vec<KeyRange>> {
-        Some(self.0.named.as_ref()?.try_lock().ok()?.clone())
+    fn named_ranges(&self) -> Option<BTreeSet<Reading>> {
+        Some(self.0.named.as_ref()?.try_lock().ok()?.iter().take(RANGES_MAX).cloned().collect())
     }
 
     fn database(&self) -> Database {
@@ -515,7 +547,7 @@ impl Txn {
     /// Reads a key from the snapshot and adds it to the read set. With `exists_only`, the transaction depends
     /// only on the key's existence.
     async fn read(&self, key: &Key, exists_only: bool) -> Result<Option<Value>, Error> {
-        let snapshot = self.snapshot_for(|| vec![KeyRange::of(key)]).await?;
+        let snapshot = self.snapshot_for(|| vec![KeyRange::of(key).into()]).await?;
         let found = snapshot.get(key.name()).await.map_err(|error| self.record_if_too_old(error))?;
         let ends_at_ms = found.as_ref().and_then(|found| found.expires_at_ms);
         // A missing key must remain missing, which requires a full read dependency.

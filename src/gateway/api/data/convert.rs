@@ -23,11 +23,7 @@ pub fn range(range: Option<&proto::KeyRange>) -> Result<KeyRange, Problem> {
     let all = proto::KeyRange::default();
     let proto::KeyRange { prefix, start, end } = range.unwrap_or(&all);
     if !prefix.is_empty() {
-        if !start.is_empty() || !end.is_empty() {
-            return Err(Problem::invalid("`prefix` cannot be combined with `start` or `end`"));
-        }
         key(prefix)?;
-        return Ok(KeyRange::with_prefix(prefix)?);
     }
     // The successor of the longest key is a valid bound too.
     let bound = |name: &Bytes| match name.strip_suffix(&[0]).unwrap_or(name).len() {
@@ -35,7 +31,7 @@ pub fn range(range: Option<&proto::KeyRange>) -> Result<KeyRange, Problem> {
         _ => Err(KeyError::TooLong { bytes: name.len() }),
     };
     let end = Some(end).filter(|end| !end.is_empty()).map(bound).transpose()?;
-    Ok(KeyRange::new(bound(start)?, end).within_keyspace())
+    Ok(KeyRange::new(bound(start)?, end).within_keyspace().intersection(&KeyRange::with_prefix(prefix)?))
 }
 
 pub fn ranges(ranges: &[proto::KeyRange]) -> Result<Vec<KeyRange>, Problem> {
@@ -64,13 +60,22 @@ pub fn check(check: &proto::TxnCondition) -> Result<wire::Operation, Problem> {
 pub fn operation(operation: &proto::Operation) -> Result<wire::Operation, Problem> {
     let change = match operation.kind.clone().ok_or_else(|| Problem::invalid("an operation has no kind"))? {
         Kind::Get(_) => Change::Get(wire::Get {}),
-        Kind::Put(put) if put.value.len() > VALUE_MAX_BYTES => {
+        Kind::Put(put) | Kind::PutKeepingTtl(put) if put.value.len() > VALUE_MAX_BYTES => {
             return Err(Problem::new(Code::TooLarge, "the value is too large")
                 .with_reason(Some(Reason::ValueTooLarge))
                 .because(format!("it has {} bytes, but the limit is {VALUE_MAX_BYTES}", put.value.len())));
         }
         Kind::Put(proto::PutOperation { value, ttl_ms }) => {
             Change::Put(wire::Put { value, ttl_ms, ..Default::default() })
+        }
+        Kind::PutKeepingTtl(proto::PutOperation { value, ttl_ms }) => {
+            Change::Put(wire::Put { value, ttl_ms, keeps_expiry: true, ..Default::default() })
+        }
+        Kind::Add(proto::AddOperation { min: Some(min), max: Some(max), .. }) if min > max => {
+            return Err(Problem::invalid(format!("`min` is {min}, which exceeds `max` of {max}")));
+        }
+        Kind::Add(proto::AddOperation { by, ttl_ms, min, max }) => {
+            Change::Increment(wire::Increment { by, ttl_ms, min, max, ..Default::default() })
         }
         Kind::Delete(_) => Change::Delete(wire::Delete {}),
         Kind::Incr(incr) => {
@@ -142,7 +147,9 @@ mod tests {
             assert_eq!(selected.intersection(&database), selected);
         }
         assert_eq!(select("_/", "", "").unwrap_err().code, Code::Forbidden);
-        assert_eq!(select("a", "a", "").unwrap_err().code, Code::Invalid);
+        assert_eq!(select("a", "a5", "").unwrap(), select("", "a5", "b").unwrap());
+        assert_eq!(select("b", "a", "z").unwrap(), select("b", "", "").unwrap());
+        assert!(select("a", "c", "").unwrap().is_empty());
         assert!(select("", "b", "a").unwrap().is_empty());
     }
 }

@@ -52,8 +52,10 @@ fn add_to_bodies(schemas: &mut Value) {
     }
     schemas["NamedKey"]["oneOf"] = exactly_one(&KEY);
     schemas["Increment"]["oneOf"] = exactly_one(&KEY);
-    schemas["Increment"]["properties"]["by"]["minimum"] = i64::MIN.into();
-    schemas["Increment"]["properties"]["by"]["maximum"] = i64::MAX.into();
+    for member in ["by", "min", "max"] {
+        schemas["Increment"]["properties"][member]["minimum"] = i64::MIN.into();
+        schemas["Increment"]["properties"][member]["maximum"] = i64::MAX.into();
+    }
     make_unsigned(&mut schemas["Increment"]["properties"]["ttl_ms"]);
     schemas["KeySelection"]["oneOf"] = exactly_one(&["keys", "keys_b64"]);
     schemas["PrefixDeletion"]["oneOf"] = exactly_one(&PREFIX);
@@ -127,7 +129,7 @@ fn add_to_leases(description: &mut Value) {
     }
 }
 
-/// A key, a prefix, or one or both bounds. An empty prefix or bound restricts nothing, so it can accompany any range.
+/// A key, or a range with any of a prefix and two bounds. Its first two variants are released, so they stay.
 fn reads() -> Value {
     let range = |unused: &[&str]| {
         let mut range = variant(&[], &KEY);
@@ -145,7 +147,7 @@ fn reads() -> Value {
             "title": "Range",
             "allOf": [
                 { "anyOf": any_member },
-                { "anyOf": [range(&PREFIX), range(&[START, END].concat())] },
+                { "anyOf": [range(&PREFIX), range(&[START, END].concat()), range(&[])] },
                 at_most_one(PREFIX), at_most_one(START), at_most_one(END),
             ],
         },

@@ -88,6 +88,12 @@ pub struct Increment {
     /// The amount to add, which may be negative. The default is 1.
     #[serde(default, deserialize_with = "integer")]
     by: Option<i64>,
+    /// The lowest sum that is allowed. A lower one changes nothing, and fails with the code `bound_exceeded`.
+    #[serde(default, deserialize_with = "integer")]
+    min: Option<i64>,
+    /// The highest sum that is allowed.
+    #[serde(default, deserialize_with = "integer")]
+    max: Option<i64>,
     /// The time to live of a counter that this request creates, in milliseconds. An existing counter keeps its expiry
     /// time.
     #[serde(default, deserialize_with = "integer")]
@@ -329,7 +335,10 @@ impl AcceptedResult {
 impl Increment {
     pub fn into_operation(self) -> Result<proto::Operation, Problem> {
         let ttl_ms = self.ttl_ms.map_or(0, NonZeroU64::get);
-        let kind = Some(Kind::Incr(proto::IncrOperation { by: self.by.unwrap_or(1), ttl_ms }));
+        let kind = Some(match (self.by.unwrap_or(1), self.min, self.max) {
+            (by, None, None) => Kind::Incr(proto::IncrOperation { by, ttl_ms }),
+            (by, min, max) => Kind::Add(proto::AddOperation { by, ttl_ms, min, max }),
+        });
         Ok(proto::Operation { key: required("key", self.key, self.key_b64)?, kind })
     }
 }

@@ -89,9 +89,12 @@ struct Put {
     #[serde(default, deserialize_with = "integer")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     ttl_ms: Option<NonZeroU64>,
+    /// An existing value passes on its expiry time, and `ttl_ms` applies only to a new key.
+    #[serde(default)]
+    keep_ttl: bool,
 }
 
-/// A key, or a range with `prefix` or with `start` and `end`. A range also covers keys that are inserted into it.
+/// A key, or a range with `prefix`, `start` and `end`. A range also covers keys that are inserted into it.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Read {
@@ -168,12 +171,12 @@ pub async fn txn(
     let results = branch.into_iter().zip(response.results).map(|(operation, result)| match operation.kind {
         Some(Kind::Get(_)) => OperationResult { row: Some(result.row.map(Row::from)), ..Default::default() },
         Some(Kind::Delete(_)) => OperationResult { existed: Some(result.existed), ..Default::default() },
-        Some(Kind::Incr(_)) => OperationResult {
+        Some(Kind::Incr(_) | Kind::Add(_)) => OperationResult {
             value: Some(result.value),
             value_text: Some(result.value.to_string()),
             ..Default::default()
         },
-        Some(Kind::Put(_)) | None => OperationResult::default(),
+        Some(Kind::Put(_) | Kind::PutKeepingTtl(_)) | None => OperationResult::default(),
     });
     let results = (!response.results_missing).then(|| results.collect());
     Ok(Json(TransactionResult { done: response.done, ts: Ts(response.ts), results }))
@@ -230,7 +233,8 @@ impl Operation {
             Operation::Put(put) => {
                 let (value, ttl_ms) =
                     (required("value", put.value, put.value_b64)?, put.ttl_ms.map_or(0, NonZeroU64::get));
-                (put.key, put.key_b64, Kind::Put(proto::PutOperation { value, ttl_ms }))
+                let kind = if put.keep_ttl { Kind::PutKeepingTtl } else { Kind::Put };
+                (put.key, put.key_b64, kind(proto::PutOperation { value, ttl_ms }))
             }
         };
         Ok(proto::Operation { key: required("key", key, key_b64)?, kind: Some(kind) })

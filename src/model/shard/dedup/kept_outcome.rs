@@ -66,6 +66,7 @@ impl KeptOutcome {
             }
             Some(Kind::ConditionFailed(failed)) => failed.value.len(),
             Some(Kind::Conflict(conflict)) => conflict.key.len(),
+            Some(Kind::BoundExceeded(exceeded)) => exceeded.key.len(),
             _ => 0,
         }
     }

@@ -281,7 +281,7 @@ fn final_outcome(outcome: &Outcome) -> Option<Outcome> {
             Refusal::NotANumber | Refusal::Overflow => Some(outcome.clone()),
             _ => None,
         },
-        Kind::Conflict(_) => Some(outcome.clone()),
+        Kind::Conflict(_) | Kind::BoundExceeded(_) => Some(outcome.clone()),
         Kind::Prepared(_) | Kind::Ended(_) | Kind::Locked(_) | Kind::Resolved(_) => None,
     }
 }

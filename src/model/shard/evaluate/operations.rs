@@ -40,6 +40,8 @@ pub enum EvaluationFailure {
     Condition(wire::ConditionFailed),
     /// An increment is not possible.
     Refused(Refusal),
+    /// The sum of an increment is outside its bounds.
+    BoundExceeded(wire::BoundExceeded),
 }
 
 impl EvaluationFailure {
@@ -47,6 +49,7 @@ impl EvaluationFailure {
     pub fn outcome(self, epoch: u64) -> Outcome {
         let kind = match self {
             EvaluationFailure::Condition(failed) => outcome::Kind::ConditionFailed(failed),
+            EvaluationFailure::BoundExceeded(exceeded) => outcome::Kind::BoundExceeded(exceeded),
             EvaluationFailure::Refused(reason) => {
                 outcome::Kind::Refused(wire::Refused { reason: reason.into(), epoch })
             }
@@ -93,6 +96,11 @@ pub fn evaluate_operations<R: Rows>(
             Ok(draft) => evaluation.drafts.extend(draft.or(record).map(|draft| (key, draft))),
             Err(reason) => return Ok(Err(EvaluationFailure::Refused(reason))),
         }
+        if matches!(&operation.change, Some(operation::Change::Increment(it)) if !it.allows(result.number)) {
+            // The outcome is stored, and must not keep the whole log entry in memory.
+            let key = Bytes::copy_from_slice(&operation.key);
+            return Ok(Err(EvaluationFailure::BoundExceeded(wire::BoundExceeded { key })));
+        }
         found_bytes += result.found.as_ref().map_or(0, |found| found.value.len());
         if found_bytes > FOUND_MAX_BYTES {
             result.found = None;
@@ -137,7 +145,7 @@ fn needs_old_value(operation: &Operation) -> bool {
 fn needs_old_version(operation: &Operation) -> bool {
     match &operation.change {
         Some(operation::Change::Put(put)) => {
-            operation.condition.is_some() || put.fixed_expiry && put.expires_at_ms != 0
+            operation.condition.is_some() || put.keeps_expiry || put.fixed_expiry && put.expires_at_ms != 0
         }
         _ => true,
     }
@@ -201,11 +209,13 @@ fn change(
             Ok(found.map(|found| PendingVersion { value: None, life: Expiry::Forever, kind: found.kind }))
         }
         operation::Change::Put(put) => {
+            let keeps_expiry = put.keeps_expiry && found.as_ref().is_some_and(|it| it.kind == RowKind::Value);
             let old_end = found.and_then(|found| found.expires_at);
             if put.renews && old_end.is_some_and(is_fixed_expiry) {
                 return Ok(None);
             }
             let expiry = match (put.ttl_ms, put.expires_at_ms) {
+                _ if keeps_expiry => old_end.map_or(Expiry::Forever, Expiry::Until),
                 (0, _) => Expiry::Forever,
                 (_, at_ms @ 1..) if version >= ABSOLUTE_EXPIRY_SINCE => {
                     let kept = old_end.filter(|end| put.fixed_expiry && end.ms() == at_ms);

@@ -158,7 +158,7 @@ impl Commit {
                 }
                 if let Some(parts) = partition(&cluster.map, &txn, &self.primary)? {
                     if let Some(outcome) = self.commit_two_phase(&parts, txn.then.len()).await? {
-                        return Ok(outcome);
+                        return self.prefer_conflict(outcome, txn).await;
                     }
                     locked = Some(parts);
                 }
@@ -171,6 +171,17 @@ impl Commit {
             Some(parts) => self.roll_back(&parts, Err(why)).await,
             None => Err(why.into()),
         }
+    }
+
+    /// A `Prepare` can find a bound exceeded before other shards have validated their reads. If those have changed, the
+    /// transaction might no longer make that addition, so it must run again.
+    async fn prefer_conflict(&self, outcome: Outcome, txn: Transaction) -> Result<Outcome, CommitError> {
+        if txn.relies_on.is_empty() || !matches!(outcome.kind, Some(outcome::Kind::BoundExceeded(_))) {
+            return Ok(outcome);
+        }
+        let reads = Transaction { then: Vec::new(), ..txn };
+        let validated = Box::pin(self.coordinator.validate(&reads, self.deadline)).await?;
+        Ok(if matches!(validated.kind, Some(outcome::Kind::Conflict(_))) { validated } else { outcome })
     }
 
     fn id(&self) -> TxnId {

@@ -102,7 +102,9 @@ impl TxnTraces {
                     };
                     TraceAbort { key: conflict.key.clone(), by: conflict.with, ..abort_with_cause(cause) }
                 }
-                Some(outcome::Kind::ConditionFailed(_)) => abort_with_cause(AbortCause::AbortCondition),
+                Some(outcome::Kind::ConditionFailed(_) | outcome::Kind::BoundExceeded(_)) => {
+                    abort_with_cause(AbortCause::AbortCondition)
+                }
                 // The node that ended the transaction has already recorded it.
                 Some(outcome::Kind::Ended(_)) => return,
                 Some(outcome::Kind::Refused(refused)) if refused.reason() == Refusal::Forgotten => return,

@@ -84,6 +84,7 @@ impl NodeRequestHandler {
                 "the request has {bytes} bytes; at most {REQUEST_MAX_BYTES} are allowed"
             )));
         }
+        self.check_version(&request.operations)?;
         self.check_expiries(&request.operations, None)?;
         let (limit, mut writes) = (self.view.current().settings.value_max_bytes, false);
         for operation in &request.operations {

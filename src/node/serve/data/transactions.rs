@@ -121,6 +121,7 @@ impl NodeRequestHandler {
         let too_large = |message: String| failure(FailureCode::FailureTooLarge, message);
         let lists = [&txn.conditions, &txn.then, &txn.otherwise];
         check_key_count(txn, ABSENT_KEYS_MAX)?;
+        lists.into_iter().try_for_each(|list| self.check_version(list))?;
         let bytes = txn.encoded_len();
         if bytes > BYTES_MAX {
             let message = format!("the transaction has {bytes} bytes; at most {BYTES_MAX} are allowed");

@@ -13,6 +13,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::reason::{NEEDS_TRANSACTION, OVERLOADED, fill};
 use nodenomad_model::shard::evaluate::check;
 use nodenomad_model::shard::fence::{claim, is_write};
+use nodenomad_model::shard::increment::{BOUNDS_FEATURES, BOUNDS_SINCE};
 use nodenomad_model::wire::{Operation, Outcome, Owner, Refusal, Write, operation, outcome};
 use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Bug, Point, fault, planted};
@@ -88,6 +89,7 @@ impl NodeRequestHandler {
             write.identity = None;
         }
         check(write).map_err(invalid)?;
+        self.check_version(&write.operations)?;
         self.check_expiries(&write.operations, None)?;
         self.apply_classes(&mut write.operations)?;
         let bytes = write.encoded_len();
@@ -111,6 +113,14 @@ impl NodeRequestHandler {
             Box::pin(self.admit_write(shard, write)).await?;
         }
         Ok(bytes)
+    }
+
+    /// Refuses operations that a replica of the previous release would evaluate differently.
+    pub(crate) fn check_version(&self, operations: &[Operation]) -> Result<(), Failure> {
+        match operations.iter().any(Operation::needs_bounds_version) {
+            true => self.require_version(BOUNDS_FEATURES, BOUNDS_SINCE),
+            false => Ok(()),
+        }
     }
 
     /// Refuses a put that would expire at once only because the cluster time is ahead. A transaction is checked as of its

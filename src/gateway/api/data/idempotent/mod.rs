@@ -68,6 +68,9 @@ struct Record {
     /// The node that sent that message.
     #[prost(uint64, tag = "7")]
     refused_by: u64,
+    /// The increment failed because of its bounds.
+    #[prost(bool, tag = "8")]
+    bound_exceeded: bool,
     /// The result of an update of a collection, which has no `response`.
     #[prost(message, optional, tag = "90")]
     update: Option<nodenomad_net::wire::AcceptResult>,
@@ -198,8 +201,9 @@ fn check_key_length(key: &[u8]) -> Result<(), Problem> {
 
 /// Unconditional puts and deletes need no permission to read, although a delete reports whether its key existed.
 fn client_for(call: &Call, request: &proto::TxnRequest) -> Client {
-    let is_blind =
-        |operation: &proto::Operation| matches!(operation.kind, Some(Kind::Put(_) | Kind::Delete(_)));
+    let is_blind = |operation: &proto::Operation| {
+        matches!(operation.kind, Some(Kind::Put(_) | Kind::PutKeepingTtl(_) | Kind::Delete(_)))
+    };
     match request.conditions.is_empty() && request.reads.is_empty() && request.then.iter().all(is_blind) {
         true => call.client_for_update(),
         false => call.client().clone(),
@@ -210,7 +214,7 @@ fn client_for(call: &Call, request: &proto::TxnRequest) -> Client {
 fn keys_to_read(request: &proto::TxnRequest) -> Result<Vec<Key>, Problem> {
     let operations = request.then.iter().chain(&request.otherwise);
     let read = operations
-        .filter(|operation| !matches!(operation.kind, Some(Kind::Put(_))))
+        .filter(|operation| !matches!(operation.kind, Some(Kind::Put(_) | Kind::PutKeepingTtl(_))))
         .map(|operation| &operation.key);
     request
         .conditions
@@ -268,19 +272,24 @@ fn evaluate(request: &proto::TxnRequest, rows: &BTreeMap<Key, Option<FoundRow>>)
                 result.row = row(key).and_then(|found| convert::found_row(key.clone(), found.clone()))
             }
             Some(Kind::Delete(_)) => result.existed = row(key).is_some(),
-            Some(Kind::Incr(incr)) => {
+            Some(Kind::Incr(proto::IncrOperation { by, .. }) | Kind::Add(proto::AddOperation { by, .. })) => {
                 let parse = || std::str::from_utf8(&plain(key)?.value).ok()?.parse::<i64>().ok();
                 let number = if row(key).is_some() { parse() } else { Some(0) };
-                let Some(sum) = number.and_then(|number| number.checked_add(incr.by)) else {
+                let Some(sum) = number.and_then(|number| number.checked_add(*by)) else {
                     return Record {
                         failed_key: key.clone(),
                         overflow: number.is_some(),
                         ..Record::default()
                     };
                 };
+                if let Some(Kind::Add(add)) = kind
+                    && !(wire::Increment { min: add.min, max: add.max, ..Default::default() }).allows(sum)
+                {
+                    return Record { failed_key: key.clone(), bound_exceeded: true, ..Record::default() };
+                }
                 result.value = sum;
             }
-            Some(Kind::Put(_)) | None => {}
+            Some(Kind::Put(_) | Kind::PutKeepingTtl(_)) | None => {}
         }
         results.push(result);
     }
@@ -323,6 +332,9 @@ impl Record {
                 let node = NodeId(self.refused_by);
                 let cause = Cause::Failure { node, code: FailureCode::FailureInvalid, message: self.refusal };
                 Err(Error::Invalid(cause)).or_problem(CANNOT_COMMIT)
+            }
+            None if self.bound_exceeded => {
+                Err(Error::Invalid(Cause::BoundExceeded { key })).or_problem("cannot increment the key")
             }
             None if self.overflow => {
                 Err(Error::Invalid(Cause::SumTooLarge { key })).or_problem("cannot increment the key")

@@ -39,13 +39,12 @@ const HOLD_AFTER: Duration = Duration::from_secs(5);
 #[derive(Debug, clap::Args)]
 pub struct Range {
     /// First key (inclusive)
-    #[arg(conflicts_with = "prefix")]
     start: Option<OsString>,
 
     /// End key (exclusive)
     end: Option<OsString>,
 
-    /// Print the keys with this prefix; "" matches all keys
+    /// Print only the keys with this prefix; "" matches all keys
     #[arg(long, value_name = "P")]
     prefix: Option<OsString>,
 
@@ -153,10 +152,7 @@ impl Range {
     }
 
     fn range(&self) -> Result<KeyRange, Failure> {
-        match &self.prefix {
-            Some(prefix) => self.naming.prefix(prefix),
-            None => self.naming.range(self.start.as_ref(), self.end.as_ref()),
-        }
+        self.naming.range_in(self.prefix.as_ref(), self.start.as_ref(), self.end.as_ref())
     }
 }
 

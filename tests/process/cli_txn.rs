@@ -33,6 +33,27 @@ async fn transaction_commands_work_across_shards() {
     cluster.wait_for_equal_digests(&client, Duration::from_secs(60)).await;
 }
 
+#[test]
+fn an_exceeded_bound_exits_with_1_and_changes_nothing() {
+    let c = &Cluster::single();
+    let assert_exceeds = |output: crate::support::commands::CommandOutput| {
+        assert!(output.code == 1 && output.err.contains("stock would be outside its bounds"), "{output:?}");
+    };
+    succeeds(c, "kv incr stock 2 --max 2");
+    assert_exceeds(run(c, "kv incr stock -3 --min 0"));
+    assert_eq!(run(c, "kv incr stock --min 2 --max 1").code, 2);
+    assert_eq!(script(c, "add stock -1 min 0; put order/1 a; put order/2 b").code, 0);
+    assert_exceeds(run_with_input(c, "txn run -", b"add stock -2 min 0; put order/3 c"));
+
+    let name = succeeds(c, "txn begin").text().trim().to_owned();
+    succeeds(c, &format!("txn add {name} stock -2 --min 0"));
+    succeeds(c, &format!("txn put {name} order/2 new --keep-ttl"));
+    assert_exceeds(run(c, &format!("txn commit {name}")));
+    succeeds(c, "kv incr stock");
+    succeeds(c, &format!("txn commit {name}"));
+    assert_eq!(succeeds(c, "range --prefix order/ order/2 -o raw").text(), "order/2\tnew\n");
+}
+
 /// Runs a transaction script with JSON output.
 fn script(c: &Cluster, text: &str) -> crate::support::commands::CommandOutput {
     run_with_input(c, "txn run - -o json", text.as_bytes())

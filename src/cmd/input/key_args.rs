@@ -45,6 +45,20 @@ impl KeyArgs {
         format::parse_range(start.as_deref(), end.as_deref())
     }
 
+    /// Like [`KeyArgs::range`], for the keys that also have `prefix`.
+    pub fn range_in(
+        &self,
+        prefix: Option<&OsString>,
+        start: Option<&OsString>,
+        end: Option<&OsString>,
+    ) -> Result<KeyRange, Failure> {
+        match prefix {
+            None => self.range(start, end),
+            Some(prefix) if start.is_none() => self.prefix(prefix),
+            Some(prefix) => Ok(self.prefix(prefix)?.intersection(&self.range(start, end)?)),
+        }
+    }
+
     /// Returns the range of keys with this prefix. An empty prefix matches all user keys.
     pub fn prefix(&self, arg: &OsStr) -> Result<KeyRange, Failure> {
         if arg.is_empty() {

@@ -2,6 +2,7 @@
 
 pub mod path_arg;
 pub mod time_arg;
+pub mod bound_args;
 pub mod key_args;
 pub mod restore_args;
 pub mod read_args;

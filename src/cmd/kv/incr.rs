@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::input::bound_args::BoundArgs;
 use crate::input::key_args::KeyArgs;
 use crate::kv::write_state::{ResultKind, report};
 use crate::output::exit::Exit;
@@ -16,6 +17,7 @@ use crate::output::ui::Ui;
 /// Increment a counter and print its new value
 ///
 /// An absent key counts as 0. A value that is not a 64-bit decimal integer is left unchanged.
+/// If the sum would be outside --min or --max, nothing changes, and the exit code is 1.
 /// With writes=available, an increment that is not committed in time prints `accepted` instead.
 #[derive(Debug, clap::Args)]
 pub struct Incr {
@@ -28,6 +30,9 @@ pub struct Incr {
     /// Amount to add; negative to subtract
     #[arg(default_value_t = 1, value_name = "N", allow_negative_numbers = true)]
     by: i64,
+
+    #[command(flatten)]
+    bounds: BoundArgs,
 }
 
 #[derive(Serialize)]
@@ -41,14 +46,14 @@ struct IncrOutput {
 impl Incr {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let key = self.naming.key(&self.key)?;
+        let (key, bounds) = (self.naming.key(&self.key)?, self.bounds.range()?);
         let client = session::connect(global).await?;
-        if client.has_available_writes(&key) {
+        if client.has_available_writes(&key) && self.bounds.min.or(self.bounds.max).is_none() {
             let state = client.counter(&key).add(self.by).await;
             let state = state.or_fail(|| format!("cannot increment {}", escape::short(&key, 60)))?;
             return report(&ui, &key, state, ResultKind::Number);
         }
-        let result = client.incr(&key, self.by).await;
+        let result = client.incr_within(&key, self.by, bounds, None).await;
         let number = result.or_fail(|| format!("cannot increment {}", escape::short(&key, 60)))?;
         show(&ui, &key, number)
     }

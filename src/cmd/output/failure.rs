@@ -72,7 +72,9 @@ impl Failure {
         let failure = match error {
             // Skip the outer error, which would wrongly call the request invalid.
             client::Error::Invalid(cause) if cause.is_older_release() => failure.caused_by(cause),
-            client::Error::Invalid(cause @ client::Cause::OldCluster { .. }) => failure.caused_by(cause),
+            client::Error::Invalid(
+                cause @ (client::Cause::OldCluster { .. } | client::Cause::BoundExceeded { .. }),
+            ) => failure.caused_by(cause),
             _ => failure.caused_by(error),
         };
         match error.reason() {
@@ -196,6 +198,7 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
         (client::Error::Invalid(_), Some(Reason::SchemaViolation { .. } | Reason::DuplicateValue { .. })) => {
             Some("correct the value; nomad schema show NAME has the rules")
         }
+        (client::Error::Invalid(_), Some(Reason::BoundExceeded)) => Some("nomad kv get KEY shows the number"),
         (client::Error::Invalid(_), Some(Reason::HoldsCollection)) => {
             Some("nomad kv get KEY --elements prints the collection")
         }

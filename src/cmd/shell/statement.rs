@@ -98,7 +98,9 @@ pub fn parse(tree: &clap::Command, source: Source) -> Result<Statement, Failure>
     }
     let [words] = &commands[..] else {
         return Err(Failure::usage("a client command must be alone on its line")
-            .because("a line is one transaction, which can contain only get, put, del, incr, range and if")
+            .because(
+                "a line is one transaction, which can contain only get, put, del, incr, add, range and if",
+            )
             .hint("enter one command per line"));
     };
     parse_client_command(tree, words).map_err(|failure| match source.lines_before {
@@ -243,7 +245,8 @@ impl ClientCommand {
             "kv put" => ("put", &["key", "value"]),
             "kv del" => ("del", &["key"]),
             "kv incr" => ("incr", &["key", "by"]),
-            "range" => ("range", &["prefix", "start", "end"]),
+            "range" if self.values("prefix").is_empty() => ("range", &["start", "end"]),
+            "range" => ("range", &["prefix"]),
             _ => return None,
         };
         if !self.given().all(|id| ids.contains(&id)) {

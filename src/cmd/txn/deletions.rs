@@ -35,7 +35,7 @@ impl Deletions {
         for done in done {
             match &done.outcome {
                 StepOutcome::Delete { key } => _ = self.0.insert(key.clone(), true),
-                StepOutcome::Put { key } | StepOutcome::Incr { key, .. } => {
+                StepOutcome::Put { key } | StepOutcome::Incr { key, .. } | StepOutcome::Add { key } => {
                     _ = self.0.insert(key.clone(), false)
                 }
                 _ => {}

@@ -1,5 +1,5 @@
-//! `nomad txn get`, `put`, `del`, `incr` and `range`: the operations of a transaction that spans several
-//! commands.
+//! `nomad txn get`, `put`, `del`, `incr`, `add` and `range`: the operations of a transaction that spans
+//! several commands.
 //!
 //! Each command loads the stored transaction, executes its operation, and saves the new state. The output
 //! matches that of the non-transactional command with the same name.
@@ -12,6 +12,7 @@ use nodenomad_view::escape::{self, JsonKey};
 
 use crate::cluster::global::{Global, TIMEOUT_DEFAULT};
 use crate::cluster::session;
+use crate::input::bound_args::BoundArgs;
 use crate::input::key_args::KeyArgs;
 use crate::kv::{get, incr, put};
 use crate::output::exit::Exit;
@@ -58,6 +59,10 @@ pub struct Put {
     /// Time to live, counted from the commit, such as 30m or 12h. By default, the key never expires
     #[arg(long, value_parser = format::parse_duration)]
     ttl: Option<Duration>,
+
+    /// Keep the expiry time of an existing value; --ttl then applies only to a new key
+    #[arg(long)]
+    keep_ttl: bool,
 }
 
 /// Delete a key when the transaction commits
@@ -92,6 +97,29 @@ pub struct Incr {
     by: i64,
 }
 
+/// Add to a counter when the transaction commits
+///
+/// Unlike incr, it does not read the key, so other writes of the key are no conflict. If the sum would be
+/// outside its bounds, the commit writes nothing, and its exit code is 1.
+#[derive(Debug, clap::Args)]
+pub struct Add {
+    #[command(flatten)]
+    which: TxnArg,
+
+    /// Key of the counter
+    key: OsString,
+
+    #[command(flatten)]
+    naming: KeyArgs,
+
+    /// Amount to add; negative to subtract
+    #[arg(value_name = "N", allow_negative_numbers = true)]
+    by: i64,
+
+    #[command(flatten)]
+    bounds: BoundArgs,
+}
+
 /// Read a range of keys within a transaction
 ///
 /// Prints keys and values in order, from START (inclusive) to END (exclusive). If another client changes,
@@ -106,6 +134,10 @@ pub struct Range {
 
     /// End key (exclusive)
     end: Option<OsString>,
+
+    /// Read only the keys with this prefix
+    #[arg(long, value_name = "P")]
+    prefix: Option<OsString>,
 
     /// Maximum number of rows
     #[arg(long, value_name = "N")]
@@ -138,6 +170,7 @@ impl Put {
             let (key, value) = (self.naming.key(&self.key)?, put::value_from_arg(&self.value)?);
             let what = format!("cannot write {}", escape::short(&key, 60));
             let put = async |txn: &Txn| match self.ttl {
+                ttl if self.keep_ttl => txn.put_keeping_ttl(&key, value.clone(), ttl),
                 None => txn.put(&key, value.clone()),
                 Some(ttl) => txn.put_for(&key, value.clone(), ttl),
             };
@@ -173,9 +206,21 @@ impl Incr {
     }
 }
 
+impl Add {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let write = async {
+            let (key, bounds) = (self.naming.key(&self.key)?, self.bounds.range()?);
+            let what = format!("cannot add to {}", escape::short(&key, 60));
+            let add = async |txn: &Txn| txn.add(&key, self.by, bounds);
+            in_transaction(global, &self.which, Intent::Writes(&self.key), &what, add).await.map(|()| key)
+        };
+        finish_write(global, &record_failure(global, &self.which, &self.key, write.await).await?)
+    }
+}
+
 impl Range {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let range = self.naming.range(self.start.as_ref(), self.end.as_ref())?;
+        let range = self.naming.range_in(self.prefix.as_ref(), self.start.as_ref(), self.end.as_ref())?;
         let query = RangeQuery { limit: self.limit, reverse: self.reverse, ..RangeQuery::new(range) };
         let read = async |txn: &Txn| txn.range(query.clone()).await;
         let rows = in_transaction(global, &self.which, Intent::Reads, "cannot read the range", read).await?;

@@ -42,6 +42,7 @@ enum JsonOutcome {
     },
     Put(JsonKey),
     Del(JsonKey),
+    Add(JsonKey),
     Incr {
         #[serde(flatten)]
         key: JsonKey,
@@ -113,7 +114,10 @@ pub fn show_results(ui: &Ui, done: &[StepResult]) -> Result<(), Failure> {
                 out.flush()?;
                 ui.note(&format!("{}: the condition does not hold", done.position));
             }
-            StepOutcome::Condition { .. } | StepOutcome::Put { .. } | StepOutcome::Delete { .. } => {}
+            StepOutcome::Condition { .. }
+            | StepOutcome::Put { .. }
+            | StepOutcome::Delete { .. }
+            | StepOutcome::Add { .. } => {}
         }
     }
     out.flush()
@@ -133,6 +137,7 @@ fn json(done: &StepResult, committed_at: Timestamp) -> JsonStepResult {
         },
         StepOutcome::Put { key } => JsonOutcome::Put(JsonKey::new(key)),
         StepOutcome::Delete { key } => JsonOutcome::Del(JsonKey::new(key)),
+        StepOutcome::Add { key } => JsonOutcome::Add(JsonKey::new(key)),
         StepOutcome::Incr { key, number } => {
             let (number, number_text) = (*number, AsText(*number));
             JsonOutcome::Incr { key: JsonKey::new(key), number, number_text }

@@ -34,6 +34,8 @@ use crate::txn::{report, steps};
 ///   put KEY VALUE            write a value
 ///   del KEY                  delete a key
 ///   incr KEY [BY]            increment a counter and print its new value
+///   add KEY BY [min N] [max N]
+///                            add at the commit, without a read that could conflict
 ///   range [START [END]]      print keys and values from START to END (exclusive)
 ///   if CONDITION [and CONDITION]... then ... [else ...] end
 ///
@@ -44,7 +46,8 @@ use crate::txn::{report, steps};
 /// The script is atomic: all of its writes take effect, or none does. If another
 /// client changes data that the script has read, the script is retried.
 ///
-/// The exit code is 1 if the condition of an `if` without `else` was false, 5 if
+/// The exit code is 1 if the condition of an `if` without `else` was false, or if
+/// a sum would be outside its bounds, in which case nothing is written. It is 5 if
 /// every attempt failed with a conflict, and 6 if the outcome is unknown.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]

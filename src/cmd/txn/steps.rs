@@ -6,7 +6,7 @@
 use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
-use nodenomad_client::{self as client, Cause, Client, Draft, RangeQuery, Row, Txn, Value};
+use nodenomad_client::{self as client, Cause, Client, Draft, RangeQuery, Reason, Row, Txn, Value};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::requests::script::{self, Condition, Environment, ScriptCommand, SourcePosition, Step};
@@ -14,6 +14,7 @@ use nodenomad_model::requests::text;
 use nodenomad_view::escape;
 use parking_lot::Mutex;
 
+use crate::input::bound_args::BoundArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
@@ -47,6 +48,7 @@ pub enum StepOutcome {
     Put { key: Bytes },
     Delete { key: Bytes },
     Incr { key: Bytes, number: i64 },
+    Add { key: Bytes },
     Range { rows: Vec<Row> },
     Condition { held: bool, has_else: bool },
 }
@@ -96,13 +98,14 @@ fn validate(source: Source, steps: &[Step], read_only: bool) -> Result<(), Failu
     for step in steps {
         let result = match &step.act {
             ScriptCommand::Get { key } => format::validate_user_key(key).map(drop),
-            ScriptCommand::Put { key, .. } | ScriptCommand::Del { key } | ScriptCommand::Incr { key, .. } => {
-                match read_only {
-                    true => Err(Failure::usage("cannot write in a read-only transaction")
-                        .hint("omit --read-only and --at")),
-                    false => format::validate_user_key(key).map(drop),
-                }
-            }
+            ScriptCommand::Put { key, .. }
+            | ScriptCommand::Del { key }
+            | ScriptCommand::Incr { key, .. }
+            | ScriptCommand::Add { key, .. } => match read_only {
+                true => Err(Failure::usage("cannot write in a read-only transaction")
+                    .hint("omit --read-only and --at")),
+                false => format::validate_user_key(key).map(drop),
+            },
             ScriptCommand::Range { start, end } => {
                 format::parse_range(start.as_deref(), end.as_deref()).map(drop)
             }
@@ -175,7 +178,7 @@ fn collect_read_keys(steps: &[Step], keys: &mut Vec<KeyRange>) -> Result<(), Fai
             ScriptCommand::Range { start, end } => {
                 keys.push(format::parse_range(start.as_deref(), end.as_deref())?)
             }
-            ScriptCommand::Put { .. } | ScriptCommand::Del { .. } => {}
+            ScriptCommand::Put { .. } | ScriptCommand::Del { .. } | ScriptCommand::Add { .. } => {}
             ScriptCommand::If { conditions, then, otherwise } => {
                 for condition in conditions {
                     keys.push(key_range(key_of(condition)));
@@ -212,7 +215,7 @@ pub fn commit_failure(error: client::Error) -> Failure {
     let failure = Failure::from_client("the transaction was not committed", &error);
     match failure.exit {
         // The snapshot has been garbage-collected. Nothing changed, and a retry may succeed.
-        Exit::No => {
+        Exit::No if error.reason() != Some(Reason::BoundExceeded) => {
             Failure { exit: Exit::Conflict, ..failure }.hint("retry the transaction, and finish it sooner")
         }
         _ => failure,
@@ -277,6 +280,11 @@ async fn execute_command(txn: &Txn, act: &ScriptCommand) -> Result<StepOutcome, 
             let sum = txn.incr(key, *by).await;
             let number = sum.or_fail(|| format!("cannot increment {}", shown(key)))?;
             StepOutcome::Incr { key: key.clone(), number }
+        }
+        ScriptCommand::Add { key, by, min, max } => {
+            let bounds = BoundArgs { min: *min, max: *max }.range()?;
+            txn.add(key, *by, bounds).or_fail(|| format!("cannot add to {}", shown(key)))?;
+            StepOutcome::Add { key: key.clone() }
         }
         ScriptCommand::Range { start, end } => {
             let query = RangeQuery::new(format::parse_range(start.as_deref(), end.as_deref())?);

@@ -7,6 +7,7 @@
 //! incr KEY [BY]        else                  # may be left out
 //! range [START [END]]      ...
 //!                      end
+//! add KEY BY [min N] [max N]
 //! ```
 //!
 //! The other conditions are `absent KEY`, `exists KEY` and `version KEY == TS`. A command ends at the end of
@@ -38,11 +39,12 @@ pub const DEPTH_MAX: usize = 16;
 pub const VARIABLES: [&str; 3] = ["NODENOMAD_LOCK_KEY", "NODENOMAD_LOCK_HOLDER", "NODENOMAD_LOCK_FENCE"];
 
 /// The name, syntax and description of every command.
-pub const COMMANDS: [(&str, &str, &str); 6] = [
+pub const COMMANDS: [(&str, &str, &str); 7] = [
     ("get", "get KEY", "show a value"),
     ("put", "put KEY VALUE", "write a value"),
     ("del", "del KEY", "delete a key"),
     ("incr", "incr KEY [BY]", "add to a number and show the result"),
+    ("add", "add KEY BY [min N] [max N]", "add to a number at the commit, without reading it"),
     ("range", "range [START [END]]", "show keys and values from START up to, but excluding, END"),
     ("if", "if CONDITION then ... else ... end", "KEY == VALUE, absent KEY, exists KEY, version KEY == TS"),
 ];
@@ -91,6 +93,17 @@ pub enum ScriptCommand {
         key: Bytes,
         /// The amount to add, which may be negative.
         by: i64,
+    },
+    /// `add KEY BY [min N] [max N]`: adds to a number at the commit, without reading it.
+    Add {
+        /// The key that holds the number.
+        key: Bytes,
+        /// The amount to add, which may be negative.
+        by: i64,
+        /// The lowest sum that is allowed.
+        min: Option<i64>,
+        /// The highest sum that is allowed.
+        max: Option<i64>,
     },
     /// `range [START [END]]`: reads the keys from `start` up to, but excluding, `end`.
     Range {
@@ -180,7 +193,10 @@ impl ScriptCommand {
     /// Returns whether this command, or a command nested in it, writes a key.
     pub fn writes(&self) -> bool {
         match self {
-            ScriptCommand::Put { .. } | ScriptCommand::Del { .. } | ScriptCommand::Incr { .. } => true,
+            ScriptCommand::Put { .. }
+            | ScriptCommand::Del { .. }
+            | ScriptCommand::Incr { .. }
+            | ScriptCommand::Add { .. } => true,
             ScriptCommand::Get { .. } | ScriptCommand::Range { .. } => false,
             ScriptCommand::If { then, otherwise, .. } => {
                 then.iter().chain(otherwise).any(|step| step.act.writes())
@@ -317,6 +333,15 @@ impl Parser {
                 let (key, by) = (self.argument(usage)?, self.optional_before_keyword());
                 ScriptCommand::Incr { key, by: by.map_or(Ok(1), |by| by.number("a whole number"))? }
             }
+            "add" => {
+                let (key, by) = (self.argument(usage)?, self.number(usage)?);
+                let mut bound = |name| self.take_word(name).then(|| self.number(usage)).transpose();
+                let (min, max) = (bound("min")?, bound("max")?);
+                if min.zip(max).is_some_and(|(min, max)| min > max) {
+                    return Err(ScriptError::new(position, "`min` exceeds `max`"));
+                }
+                ScriptCommand::Add { key, by, min, max }
+            }
             "range" => ScriptCommand::Range { start: self.bound(), end: self.bound() },
             _ => {
                 let outer = std::mem::replace(&mut self.is_capitalized, !word.is_lowercase());
@@ -436,6 +461,10 @@ impl Parser {
     fn argument(&mut self, usage: &str) -> Result<Bytes, ScriptError> {
         let word = self.optional();
         word.map(|word| word.text).ok_or_else(|| self.missing(&format!("missing argument; usage: {usage}")))
+    }
+
+    fn number(&mut self, usage: &str) -> Result<i64, ScriptError> {
+        self.word(&format!("missing number; usage: {usage}"))?.number("a whole number")
     }
 
     fn missing(&mut self, what: &str) -> ScriptError {

@@ -224,3 +224,15 @@ proptest! {
         let _ = (parse(text.as_bytes()), read(text.as_bytes(), &Environment::default()));
     }
 }
+
+#[test]
+fn an_addition_has_optional_bounds() {
+    let add = |min, max| ScriptCommand::Add { key: "n".into(), by: -1, min, max };
+    assert_eq!(
+        commands("add n -1; add n -1 min 0; add n -1 MAX 9; add n -1 min -2 max 9"),
+        [add(None, None), add(Some(0), None), add(None, Some(9)), add(Some(-2), Some(9))]
+    );
+    for wrong in ["add n", "add n 1 min", "add n 1 min x", "add n 1 0", "add n 1 min 2 max 1"] {
+        assert!(parse(wrong.as_bytes()).is_err(), "{wrong}");
+    }
+}

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
 use super::containment::OnPanic;
 use super::fault::{Point, fault};
@@ -43,12 +42,6 @@ const LOW_PRIORITY_NICE: libc::c_int = 10;
 const LOW_PRIORITY_SLICE: Duration = Duration::from_millis(4);
 /// An idle low-priority thread ends after this time, which returns its memory.
 const LOW_PRIORITY_KEEP_ALIVE: Duration = Duration::from_secs(1);
-
-/// The minimum time that throttled work runs before it pauses, because sleeping and waking also take time.
-const MIN_WORK_PERIOD: Duration = Duration::from_micros(500);
-/// A pause lasts this many times as long as the preceding work, up to `PAUSE_MAX`.
-const PAUSE_RATIO: u32 = 3;
-const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Selects how tasks and blocking work are executed. Cheap to clone.
 #[derive(Clone, Copy, Debug)]
@@ -76,15 +69,6 @@ pub struct Gate {
 /// The sending side of a consumer's job queue. When the last clone is dropped, the consumer finishes the
 /// queued jobs and exits.
 pub struct Queue<J>(mpsc::Sender<J>);
-
-/// Throttles long-running blocking work by making it sleep most of the time. A low priority alone is not
-/// enough: while four nodes on two processors computed digests at the lowest priority, p99 latency rose from
-/// 4 to 8 ms. With pauses, it was 4 to 5 ms. See [`Exec::duty_cycle`].
-#[derive(Debug)]
-pub struct DutyCycle {
-    exec: Exec,
-    since: Instant,
-}
 
 /// Handles the asynchronous requests of a blocking job. See [`Exec::blocking_with_requests`].
 pub trait Responder<Q, A>: Send {
@@ -250,27 +234,6 @@ impl Exec {
         }
     }
 
-    /// Like [`Exec::low_priority`], but the work has normal priority until it calls [`Exec::lower_priority`].
-    #[doc(hidden)]
-    pub async fn on_own_thread<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
-        match self {
-            Exec::Threads => {
-                let (job, result) = erased(work);
-                spawn_background(job);
-                outcome(result.await)
-            }
-            Exec::Inline { .. } => self.blocking(work).await,
-        }
-    }
-
-    /// Permanently lowers the priority of the calling thread, which must come from [`Exec::on_own_thread`].
-    #[doc(hidden)]
-    pub fn lower_priority(&self) {
-        if let Exec::Threads = self {
-            lower_thread_priority();
-        }
-    }
-
     /// Runs blocking work that occasionally makes asynchronous requests to `responder`. A request returns
     /// `None` if the caller is no longer waiting for the work.
     ///
@@ -309,12 +272,6 @@ impl Exec {
                 worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             }
         }
-    }
-
-    /// Creates a throttle for long-running work that starts now. Call [`DutyCycle::pause`] after each step of
-    /// the work.
-    pub fn duty_cycle(&self) -> DutyCycle {
-        DutyCycle { exec: *self, since: Instant::now() }
     }
 
     /// Yields the processor. Long blocking work calls this before it takes a lock that other threads need: a
@@ -368,22 +325,6 @@ impl Exec {
             }
         }
         (Queue(sender), end)
-    }
-}
-
-impl DutyCycle {
-    /// Sleeps if the work has run for long enough since the last pause. Time spent waiting for a processor
-    /// counts as work, so the work slows down when the processors are busy.
-    pub fn pause(&mut self) {
-        let worked = self.since.elapsed();
-        if worked < MIN_WORK_PERIOD {
-            return;
-        }
-        match self.exec {
-            Exec::Threads => std::thread::sleep((worked * PAUSE_RATIO).min(PAUSE_MAX)),
-            Exec::Inline { .. } => {}
-        }
-        self.since = Instant::now();
     }
 }
 
@@ -453,12 +394,6 @@ fn spawn_blocking(job: Job, is_low_priority: bool) {
     }
 }
 
-/// Runs a job on a new thread.
-fn spawn_background(job: Job) {
-    let thread = std::thread::Builder::new().name("behind".to_owned());
-    thread.spawn(job).expect("the operating system must be able to start a thread");
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -502,16 +437,5 @@ mod tests {
             tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let exec = Exec::Inline { delay: Duration::ZERO, gate: None };
         assert_eq!(inline.block_on(sum_up(exec)), Some(55));
-    }
-
-    #[test]
-    fn duty_cycle_pauses_longer_than_it_works() {
-        let mut duty_cycle = Exec::Threads.duty_cycle();
-        let begin = Instant::now();
-        while begin.elapsed() < MIN_WORK_PERIOD {
-            std::hint::spin_loop();
-        }
-        duty_cycle.pause();
-        assert!(begin.elapsed() >= MIN_WORK_PERIOD * (1 + PAUSE_RATIO));
     }
 }

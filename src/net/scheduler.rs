@@ -39,7 +39,7 @@ const MODELED_STEP_COST: Duration = Duration::from_micros(25);
 /// Returns the node's usage since the previous call, which was the given time ago.
 pub type UsageMeter = Box<dyn FnMut(Duration) -> CpuUsage + Send>;
 
-/// The accounts of all classes. Nothing waits before [`Scheduler::start`].
+/// The accounts of all classes. The default scheduler only counts, and delays nothing.
 #[derive(Default)]
 pub struct Scheduler {
     /// Atomic, so that a charge never waits for a thread of low priority.
@@ -80,15 +80,14 @@ pub struct Pace {
     /// When the work was last charged, and the thread's CPU time then.
     charged_at: Instant,
     thread_time: Duration,
+    paused: Duration,
 }
 
 impl Scheduler {
-    /// Starts to enforce the allowances. `meter` is called only while there is background work.
-    pub fn start(&self, mut meter: UsageMeter) {
-        let usage = meter(USAGE_WINDOW);
-        self.state.lock().usage = CpuUsage { used: 0.0, unused: usage.capacity, ..usage };
-        let charged = WorkClass::ALL.map(|class| self.charged(class));
-        *self.window.lock() = Some(Window { meter, began_at: Instant::now(), charged });
+    /// Creates a scheduler that calls `meter` only while there is background work. Nothing waits before the first call.
+    pub fn new(meter: UsageMeter) -> Arc<Scheduler> {
+        let window = Window { meter, began_at: Instant::now(), charged: Default::default() };
+        Arc::new(Scheduler { window: Mutex::new(Some(window)), ..Scheduler::default() })
     }
 
     /// Returns the lane of `class`.
@@ -104,6 +103,15 @@ impl Scheduler {
     /// Sets the debt that the share of `class` follows ([`WorkClass::share`]).
     pub fn set_debt(&self, class: WorkClass, debt: f64) {
         self.debts[class as usize].store(debt.to_bits(), Ordering::Relaxed);
+    }
+
+    /// The share of the capacity that `class` is guaranteed now.
+    pub fn share(&self, class: WorkClass) -> f64 {
+        class.share(self.debt(class))
+    }
+
+    fn debt(&self, class: WorkClass) -> f64 {
+        f64::from_bits(self.debts[class as usize].load(Ordering::Relaxed))
     }
 
     /// Ends the window if it is long enough, unless another thread is doing so.
@@ -163,6 +171,11 @@ impl Lane {
         self.scheduler.charged_ns[self.class as usize].fetch_add(time.as_nanos() as u64, Ordering::Relaxed);
     }
 
+    /// The CPU time that the class has used.
+    pub fn charged(&self) -> Duration {
+        self.scheduler.charged(self.class)
+    }
+
     /// Waits until the class may run. Returns true if it runs on idle time.
     pub async fn wait(&self) -> bool {
         loop {
@@ -178,9 +191,8 @@ impl Lane {
         let Lane { scheduler, class, .. } = self;
         let now = Instant::now();
         scheduler.measure(now);
-        let debt = f64::from_bits(scheduler.debts[*class as usize].load(Ordering::Relaxed));
         let mut state = scheduler.state.lock();
-        let allowance = allowance(*class, debt, &state.usage, &state.by_class);
+        let allowance = allowance(*class, scheduler.debt(*class), &state.usage, &state.by_class);
         let (bucket, refilled_at) = &mut state.buckets[*class as usize];
         let elapsed = refilled_at.replace(now).map_or(Duration::ZERO, |at| now - at);
         let wait = bucket.refill(allowance, elapsed, scheduler.charged(*class));
@@ -194,7 +206,8 @@ impl Lane {
     ) -> R {
         let lane = self.clone();
         let charged = move || {
-            let mut pace = Pace { charged_at: Instant::now(), thread_time: lane.exec.thread_time(), lane };
+            let thread_time = lane.exec.thread_time();
+            let mut pace = Pace { lane, charged_at: Instant::now(), thread_time, paused: Duration::ZERO };
             let result = work(&mut pace);
             pace.charge(MODELED_JOB_COST);
             result
@@ -214,10 +227,21 @@ impl Pace {
                 self.charge(MODELED_STEP_COST);
                 while let Err(wait) = self.lane.turn() {
                     self.lane.exec.sleep_thread(wait);
+                    self.paused += wait;
                 }
                 self.charged_at = Instant::now();
             }
         }
+    }
+
+    /// Moves the rest of the work to another class.
+    pub fn set_class(&mut self, class: WorkClass) {
+        self.lane.class = class;
+    }
+
+    /// For how long the work has slept.
+    pub fn paused(&self) -> Duration {
+        self.paused
     }
 
     fn charge(&mut self, modeled_cost: Duration) {
@@ -237,9 +261,8 @@ mod tests {
     const CAPACITY: f64 = 0.03;
 
     async fn busy_node() -> Arc<Scheduler> {
-        let scheduler = Arc::<Scheduler>::default();
         let usage = CpuUsage { capacity: CAPACITY, is_quota: true, used: CAPACITY, unused: 0.0 };
-        scheduler.start(Box::new(move |_| usage));
+        let scheduler = Scheduler::new(Box::new(move |_| usage));
         tokio::time::sleep(USAGE_WINDOW).await;
         scheduler
     }
@@ -269,14 +292,14 @@ mod tests {
     async fn debt_shortens_a_wait_that_has_begun() {
         let scheduler = busy_node().await;
         let (lane, start) = (scheduler.lane(EXEC, WorkClass::Compaction), Instant::now());
-        // Twenty seconds at the smallest share, and one second at the largest.
-        lane.charge(Duration::from_millis(30));
+        // Two seconds at the smallest share, and 100 ms at the largest.
+        lane.charge(Duration::from_millis(3));
         let other_class = async {
             scheduler.lane(EXEC, WorkClass::Flush).step(|| ()).await;
             scheduler.set_debt(WorkClass::Compaction, 1.0);
         };
         tokio::join!(lane.wait(), other_class);
-        assert!((900..1100).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
+        assert!((90..120).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
     }
 
     #[tokio::test]

@@ -75,7 +75,11 @@ pub const NODES: &[Column] = &[
     Column::number("REDIS/S", 7, 9),
     Column::number("CLOCK", 6, 8),
     Column::number("CERT", 5, 10),
-    Column::text("ADDRESS", 21, 11),
+    Column::number("FLUSH", 5, 13),
+    Column::number("COMPACT", 7, 12),
+    Column::number("COPY", 4, 11),
+    Column::number("MAINT", 5, 14),
+    Column::text("ADDRESS", 21, 15),
 ];
 
 /// Compares two nodes by the column with this index.
@@ -92,6 +96,10 @@ pub fn compare_nodes(a: &NodeRow, b: &NodeRow, column: usize) -> Ordering {
         9 => a.redis_per_s.cmp(&b.redis_per_s),
         10 => a.clock_ahead_ms.abs().cmp(&b.clock_ahead_ms.abs()),
         11 => a.certificate_left_ms.cmp(&b.certificate_left_ms),
+        12..=15 => {
+            let percent = |node: &NodeRow| node.background_percent.map(|all| all[column - 12]);
+            percent(a).cmp(&percent(b))
+        }
         _ => Ordering::Equal,
     };
     order.then_with(|| a.view.id.cmp(&b.view.id))

@@ -87,6 +87,8 @@ pub struct NodeRow {
     pub processors: u32,
     /// The CPU quota in processors, which can be a fraction. It equals `processors` if the node reports none.
     pub cpu_capacity: f64,
+    /// The percentages of that capacity for flushes, compactions, copies and maintenance, if the node reports its load.
+    pub background_percent: Option<[u64; 4]>,
     pub memory_bytes: u64,
     /// Disk usage in percent, or `None` if unknown.
     pub disk_used: Option<u64>,
@@ -390,6 +392,10 @@ fn nodes(
             cpu_permille: load.cpu_permille,
             processors: status.processors,
             cpu_capacity: quota.map_or(f64::from(status.processors), |it| f64::from(it.capacity)),
+            background_percent: quota.map(|it| {
+                [it.flush, it.compaction, it.copy, it.maintenance]
+                    .map(|used| (used / it.capacity * 100.0).round() as u64)
+            }),
             memory_bytes: status.memory_bytes,
             disk_used,
             clock_ahead_ms: load.clock_ahead_ms,

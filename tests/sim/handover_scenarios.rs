@@ -13,6 +13,7 @@ use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::metadata::config::Settings;
 use nodenomad_net::peers::Peers;
+use nodenomad_net::scheduler::WorkClass;
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{Consistency, ShardMerge, ShardSplit, admin_request};
 use nodenomad_replication::raft::metrics::TransferMetrics;
@@ -160,7 +161,7 @@ async fn collect_garbage(world: &World, client: &Client, shard: ShardId) {
     for replica in (0..3).filter_map(|n| world.replica(n, shard)) {
         replica.flush().await.expect("the disk works");
         if let Some(due) = replica.store.most_reclaiming_compaction() {
-            replica.store.compact(due, || true).await.expect("the disk works");
+            replica.store.compact(due, || WorkClass::Compaction).await.expect("the disk works");
         }
     }
 }

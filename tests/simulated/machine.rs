@@ -22,6 +22,7 @@ use nodenomad_model::version::{SUPPORTED, VersionRange};
 use nodenomad_net::exec::{Exec, Gate};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
+use nodenomad_net::scheduler::{CpuUsage, Scheduler};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::transport::sim::SimNet;
 use nodenomad_node::run::running::{Node, NodeDeps, NodeError};
@@ -38,6 +39,8 @@ const DELAY: Duration = Duration::from_micros(300);
 const RESUME_WITHIN: Duration = Duration::from_millis(100);
 /// The executor for work that belongs to no machine.
 pub const EXEC: Exec = Exec::Inline { delay: DELAY, gate: None };
+/// The quota that paces the background work of a node whose capacity a test has lowered.
+const BUSY_QUOTA: f64 = 0.2;
 /// The time at which a simulation starts, in milliseconds since the Unix epoch.
 pub const EPOCH_MS: u64 = 1_700_000_000_000;
 /// The processors of a node, which no simulated workload saturates.
@@ -229,6 +232,7 @@ impl Machine {
     fn store_options(&self) -> StoreOptions {
         StoreOptions {
             versions: VersionTracker::new(self.supports.get()),
+            scheduler: Scheduler::new(Box::new(|_| cpu_usage())),
             runs: RunOptions {
                 layout: self.run_layout.get(),
                 ..RunOptions::new(RUN_CACHE_BYTES, RUN_DESCRIPTORS)
@@ -455,4 +459,15 @@ fn drive(tasks: Tasks, pause: Rc<Pause>) {
             Poll::Pending
         }
     }));
+}
+
+/// What the scheduler of background work measures. A lowered capacity is far too small for the modeled costs, so it stands
+/// for a saturated node with a realistic quota.
+fn cpu_usage() -> CpuUsage {
+    match PROCESSOR_CAPACITY.get() {
+        capacity if capacity > BUSY_QUOTA => {
+            CpuUsage { capacity, is_quota: false, used: 0.0, unused: capacity }
+        }
+        _ => CpuUsage { capacity: BUSY_QUOTA, is_quota: true, used: BUSY_QUOTA, unused: 0.0 },
+    }
 }

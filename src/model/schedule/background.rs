@@ -15,12 +15,16 @@ const MAINTENANCE_SHARE: f64 = 0.1;
 /// The shares without debt.
 const FLUSH_SHARE_MIN: f64 = 0.125;
 const COMPACTION_SHARE_MIN: f64 = 0.05;
+/// With fewer runs left before writes are throttled, compactions have a debt however small their backlog is.
+const LAST_RUNS: f64 = 4.0;
 /// A node whose requests use less than this share of its capacity leaves other processes to the kernel.
 const QUIET_SHARE: f64 = 0.05;
 /// For how long a class can save its allowance. Under a quota, this is the kernel's usual period, because a node that
 /// has used up its quota runs only at the start of each period. Otherwise it only covers late timers.
 const QUOTA_BURST_S: f64 = 0.1;
 const BURST_S: f64 = 0.01;
+/// A deficit that would take longer to repay is forgiven, so that a long step cannot make a waiting call time out.
+const WAIT_MAX_S: f64 = 2.0;
 
 /// A class of background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +33,7 @@ pub enum WorkClass {
     Flush,
     /// The compactions that writes make necessary.
     Compaction,
-    /// All work for new replicas: their flushes, boundary rewrites, sending, receiving and verifying.
+    /// Sending, receiving and verifying new replicas, and the flushes and compactions that a job waits for.
     Copy,
     /// Scrubs, backups, and the compactions that no write waits for.
     Maintenance,
@@ -92,6 +96,20 @@ impl WorkClass {
     }
 }
 
+/// The debt of flushes. They start at half of the memory budget, and writes are throttled beyond the budget.
+pub fn flush_debt(used_bytes: u64, budget_bytes: u64) -> f64 {
+    (2.0 * used_bytes as f64 / budget_bytes.max(1) as f64 - 1.0).clamp(0.0, 1.0)
+}
+
+/// The debt of compactions: the bytes that they must rewrite, against those that can be flushed before writes are
+/// throttled. That happens when the deepest stack has grown by `runs_left`, and a flush writes up to half of the memory
+/// budget. Flushes can be much smaller, so the last runs raise the debt by themselves.
+pub fn compaction_debt(backlog_bytes: u64, runs_left: u64, budget_bytes: u64) -> f64 {
+    let space_bytes = runs_left as f64 * budget_bytes as f64 / 2.0;
+    let of_bytes = backlog_bytes as f64 / (backlog_bytes as f64 + space_bytes).max(1.0);
+    of_bytes.max(1.0 - runs_left as f64 / LAST_RUNS)
+}
+
 /// Returns what `class` may use next. `by_class` is the part of `usage.used` that each class used.
 pub fn allowance(class: WorkClass, debt: f64, usage: &CpuUsage, by_class: &[f64; 4]) -> Allowance {
     let background: f64 = by_class.iter().sum();
@@ -113,8 +131,9 @@ impl CpuBucket {
     pub fn refill(&mut self, allowance: Allowance, elapsed: Duration, charged: Duration) -> Duration {
         let Allowance { processors, burst_s, .. } = allowance;
         let charged_s = charged.as_secs_f64();
+        let granted_s = self.granted_s + processors * elapsed.as_secs_f64();
         self.granted_s =
-            (self.granted_s + processors * elapsed.as_secs_f64()).min(charged_s + processors * burst_s);
+            granted_s.max(charged_s - processors * WAIT_MAX_S).min(charged_s + processors * burst_s);
         // The result is not a valid duration without a deficit, or if the capacity is unknown.
         Duration::try_from_secs_f64((charged_s - self.granted_s) / processors).unwrap_or_default()
     }
@@ -179,12 +198,23 @@ mod tests {
     }
 
     #[test]
+    fn debts_reach_one_where_writes_are_throttled() {
+        assert_eq!([0, 50, 75, 100, 200].map(|used| flush_debt(used, 100)), [0.0, 0.0, 0.5, 1.0, 1.0]);
+        assert_eq!(
+            [0, 100, 300, 900].map(|backlog| compaction_debt(backlog, 6, 100)),
+            [0.0, 0.25, 0.5, 0.75]
+        );
+        assert_eq!([4, 2, 1, 0].map(|runs_left| compaction_debt(0, runs_left, 100)), [0.0, 0.5, 0.75, 1.0]);
+    }
+
+    #[test]
     fn bucket_saves_one_burst_and_repays_a_deficit() {
         let allowance = Allowance { processors: 0.25, is_idle_time: false, burst_s: 1.0 };
         let (mut bucket, ms) = (CpuBucket::default(), Duration::from_millis);
         assert_eq!(bucket.refill(allowance, ms(60_000), ms(0)), ms(0));
         assert_eq!(bucket.refill(allowance, ms(0), ms(750)), ms(2000));
         assert_eq!(bucket.refill(allowance, ms(2000), ms(750)), ms(0));
-        assert_eq!(bucket.refill(Allowance { processors: 0.0, ..allowance }, ms(0), ms(1000)), ms(0));
+        assert_eq!(bucket.refill(allowance, ms(0), ms(9000)), ms(2000));
+        assert_eq!(bucket.refill(Allowance { processors: 0.0, ..allowance }, ms(0), ms(10_000)), ms(0));
     }
 }

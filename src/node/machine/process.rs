@@ -14,6 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
 use nodenomad_net::exec::Exec;
+use nodenomad_net::scheduler::{CpuUsage, UsageMeter};
 
 /// The memory size assumed on systems that do not report it (all except Linux).
 const FALLBACK_MEMORY_BYTES: u64 = 4 << 30;
@@ -181,6 +182,18 @@ pub fn processor_supply() -> ProcessorSupply {
     let quotas = cgroup_cpu_quotas(Path::new("/sys/fs/cgroup"), &read("/proc/self/cgroup"));
     let idle_ticks = idle_ticks(&read("/proc/stat"), &read("/proc/self/status"));
     supply_of(Exec::Threads.processors(), &idle_ticks, &quotas)
+}
+
+/// Returns the meter of this process for the scheduler of background work.
+pub fn usage_meter() -> UsageMeter {
+    let mut last = (cpu_seconds(), processor_supply());
+    Box::new(move |elapsed: std::time::Duration| {
+        let (start_s, start) = std::mem::replace(&mut last, (cpu_seconds(), processor_supply()));
+        let (now_s, supply) = last;
+        let seconds = elapsed.as_secs_f64();
+        let (used, unused) = ((now_s - start_s) / seconds, supply.unused_since(&start, seconds));
+        CpuUsage { capacity: supply.capacity, is_quota: supply.is_quota, used, unused }
+    })
 }
 
 /// `parallelism` is the lowest quota rounded down, unless there are fewer processors.

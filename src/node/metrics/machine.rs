@@ -1,6 +1,7 @@
 //! Metrics of the disk, the clock, the certificate and the process.
 
 use nodenomad_model::clock::time::Timestamp;
+use nodenomad_net::scheduler::WorkClass;
 
 use super::metric::MetricKind::{Counter, Gauge};
 use super::metric::{Metric, labeled, unlabeled};
@@ -72,6 +73,16 @@ pub(super) const METRICS: &[Metric] = &[
         "CPU time used by all threads",
         "rising by nearly one second per second on every core: the CPU is the bottleneck",
         |scrape, out| scrape.usage.cpu_seconds.map_or(Ok(()), |seconds| out.value(seconds)),
+    ),
+    labeled(
+        Counter,
+        ("nodenomad_background_cpu_seconds_total", "class"),
+        "CPU time used by background work: `flush`, `compaction`, `copy` or `maintenance`",
+        "requests and replication use the rest of `process_cpu_seconds_total`",
+        |scrape, out| {
+            let seconds = |class| scrape.scheduler.charged(class).as_secs_f64();
+            WorkClass::ALL.into_iter().try_for_each(|class| out.with_label(class.name(), seconds(class)))
+        },
     ),
     unlabeled(
         Gauge,

@@ -56,6 +56,7 @@ use bytes::Bytes;
 use nodenomad_machine::clock::Clock;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rpc::ServeCounts;
+use nodenomad_net::scheduler::Scheduler;
 use nodenomad_net::transport::TransportCounts;
 use nodenomad_replication::shards::Shards;
 use nodenomad_store::RunOptions;
@@ -86,6 +87,7 @@ pub struct MetricSources {
     pub transport: Arc<TransportCounts>,
     pub flushes: Arc<FlushMetrics>,
     pub runs: RunOptions,
+    pub scheduler: Arc<Scheduler>,
     /// The address of the node's UDP socket.
     pub udp_address: SocketAddr,
     /// HTTP connections rejected because of the connection limit. Empty if the node has no HTTP port.

@@ -145,6 +145,7 @@ impl Node {
             transport: deps.transport.counts(),
             flushes,
             runs: deps.store.runs.clone(),
+            scheduler: deps.store.scheduler.clone(),
             udp_address: deps.transport.local_addr(),
             http_refused: OnceLock::new(),
             started_ms,
@@ -575,7 +576,8 @@ fn start_maintenance(
         memory: requests.memory.clone(),
         runs: deps.store.runs.clone(),
         metrics: counts.clone(),
-        processor_supply: deps.processor_supply,
+        scheduler: deps.store.scheduler.clone(),
+        view: requests.view.clone(),
         exec: deps.exec,
     };
     deps.exec.spawn(stop_on_failure("a flush", flusher.run(), stopper.clone()));

@@ -8,11 +8,13 @@ use std::cmp::max;
 /// Growth by less than a partition's size divided by this starts no compaction. Otherwise every flush of a tiny shard
 /// would.
 const GROWTH_MIN_DIVISOR: u64 = 64;
+/// Staggering does not lower the limit of a stack's depth below this.
+const STAGGERED_RUNS_MIN: usize = 5;
 
 /// The limits of the policy.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// A deeper stack is compacted.
+    /// A deeper stack is compacted. Staggering lowers this limit for most partitions.
     pub runs_max: usize,
     /// The target size of a partition's newest versions.
     pub partition_bytes: u64,
@@ -70,16 +72,19 @@ pub enum Trigger {
 
 impl Default for Policy {
     fn default() -> Policy {
-        Policy { runs_max: 6, partition_bytes: 32 << 20 }
+        Policy { runs_max: 7, partition_bytes: 32 << 20 }
     }
 }
 
 impl Policy {
     pub fn due_compaction(&self, partition: &PartitionStats<'_>) -> Option<Compaction> {
         let (base, newer) = partition.runs.split_last()?;
-        let is_too_deep = partition.runs.len() > self.runs_max && newer.len() >= 2;
+        // With uniform keys, each flush deepens all stacks of a shard. The low bits stagger the growth trigger.
+        let limits = self.runs_max.saturating_sub(STAGGERED_RUNS_MIN) + 1;
+        let runs_max = self.runs_max - (partition.stagger >> 32) as usize % limits;
+        let is_too_deep = partition.runs.len() > runs_max && newer.len() >= 2;
         match full_trigger(partition, base, newer, self.partition_bytes / GROWTH_MIN_DIVISOR) {
-            // Idle cleanup runs at low priority, and a deep stack must not wait for it.
+            // Idle cleanup is maintenance, and a deep stack must not wait for it.
             None | Some(Trigger::Idle) if is_too_deep => {
                 Some(Compaction::Partial { runs: similar_runs(newer) })
             }
@@ -162,7 +167,7 @@ mod tests {
     }
 
     fn due(sizes: &[u64], stats: PartitionStats<'_>) -> Option<Compaction> {
-        let policy = Policy { partition_bytes: 1000, ..Policy::default() };
+        let policy = Policy { runs_max: 6, partition_bytes: 1000 };
         policy.due_compaction(&PartitionStats { runs: &stack(sizes), ..stats })
     }
 
@@ -175,6 +180,18 @@ mod tests {
         assert_eq!(due(&[1, 1, 2, 5, 1, 1, 1000], stats), Some(Compaction::Partial { runs: 3 }));
         let idle = PartitionStats { is_idle: true, ..stats };
         assert_eq!(due(&[1, 50, 52, 99, 1, 1, 1000], idle), Some(Compaction::Partial { runs: 2 }));
+    }
+
+    #[test]
+    fn partitions_that_grow_together_become_too_deep_at_different_flushes() {
+        let first_due_depth = |random: u64| {
+            (2..20_usize).find(|depth| {
+                let runs = stack(&[vec![1; depth - 1], vec![1000]].concat());
+                let stats = PartitionStats { runs: &runs, stagger: random << 32, ..Default::default() };
+                Policy::default().due_compaction(&stats).is_some()
+            })
+        };
+        assert_eq!([0, 1, 2, 3].map(first_due_depth), [8, 7, 6, 8].map(Some));
     }
 
     #[test]

@@ -148,6 +148,8 @@ pub(super) struct Shared {
     pub digest_report: Mutex<(DigestReport, wire::DigestScope)>,
     /// See [`Store::set_replica`].
     pub replica: AtomicU64,
+    /// Each job that waits for a flush or a compaction of this store holds a clone ([`Store::awaited_by_job`]).
+    pub waiting_jobs: Arc<()>,
     /// The change feed. Lock it after `view`.
     pub feed: Arc<ChangeFeed>,
 }
@@ -228,6 +230,7 @@ impl Store {
             staged: Arc::default(),
             compacting: tokio::sync::Mutex::default(),
             borrowers: Arc::default(),
+            waiting_jobs: Arc::default(),
             digest_report: Mutex::default(),
             replica: AtomicU64::new(0),
             feed,
@@ -265,6 +268,13 @@ impl Store {
     /// The node's lane for background work of `class`.
     pub fn lane(&self, class: WorkClass) -> Lane {
         self.shared.lane(class)
+    }
+
+    /// Priority inheritance: until the result is dropped, the store's flushes and compactions get at least the share of
+    /// copies. That includes those in progress, whose locks the caller would wait for.
+    #[must_use]
+    pub fn awaited_by_job(&self) -> Arc<()> {
+        self.shared.waiting_jobs.clone()
     }
 
     /// The state that the file holds durably.
@@ -384,6 +394,13 @@ impl Store {
 impl Shared {
     pub fn lane(&self, class: WorkClass) -> Lane {
         self.options.scheduler.lane(self.exec, class)
+    }
+
+    /// The class in which work of the class `own` runs now ([`Store::awaited_by_job`]).
+    pub fn inherited_class(&self, own: WorkClass) -> WorkClass {
+        let share = |class| self.options.scheduler.share(class);
+        let is_awaited = Arc::strong_count(&self.waiting_jobs) > 1;
+        if is_awaited && share(own) < share(WorkClass::Copy) { WorkClass::Copy } else { own }
     }
 
     /// # Errors

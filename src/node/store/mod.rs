@@ -115,7 +115,7 @@ pub use nodenomad_runs::policy::Policy as CompactionPolicy;
 pub use nodenomad_runs::{CacheUsage, WriterOptions};
 
 pub use apply::{CommittedEntry, CommittedPayload};
-pub use budget::MemoryBudget;
+pub use budget::{MemoryBudget, STACK_THROTTLE_RUNS};
 pub use error::StoreError;
 pub use files::inspection::inspect;
 pub use files::recovered_file::write_recovered_file;

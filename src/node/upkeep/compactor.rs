@@ -1,9 +1,9 @@
 //! Schedules the compactions of sorted runs for all replicas of a node.
 //!
 //! The store decides which compaction is due. This module orders the stores: urgent compactions first, and among
-//! those the deepest stack. Compactions run at low priority, so that they do not delay requests. They get normal priority
-//! once they fall behind the flushes, and on a full disk. The depth of the deepest stack goes to the node's
-//! [`MemoryBudget`], which applies backpressure.
+//! those the deepest stack. The backlog sets the share of CPU time that compactions get
+//! ([`nodenomad_model::schedule::background`]). The depth of the deepest stack goes to the node's [`MemoryBudget`], which
+//! applies backpressure. A replica that a job is removing is compacted only to avoid that backpressure.
 //!
 //! A compaction reserves disk space for its output ([`crate::space::disk_space`]). On a full disk, each partition with any
 //! garbage is compacted.
@@ -20,16 +20,18 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nodenomad_machine::process::ProcessorSupply;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::schedule::background::compaction_debt;
 use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
+use nodenomad_net::scheduler::{Scheduler, WorkClass};
 use nodenomad_replication::replica::Replica;
 use nodenomad_replication::shards::Shards;
-use nodenomad_store::{DueCompaction, MemoryBudget, RunOptions, Store, StoreError};
+use nodenomad_store::{DueCompaction, MemoryBudget, RunOptions, STACK_THROTTLE_RUNS, Store, StoreError};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::flusher::{FlushMetrics, is_fatal};
+use crate::metadata_view::ClusterView;
 use crate::space::disk_space::{DiskSpace, ReserveAccess};
 
 /// One compaction runs at a time for this many processors.
@@ -42,6 +44,8 @@ const PAUSE_PER_REPLICA: Duration = Duration::from_micros(25);
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 /// How long a replica is skipped after a compaction that made no progress.
 const COMPACTION_BACKOFF: Duration = Duration::from_secs(10);
+/// A replica that is leaving is compacted once its deepest stack has this many runs more than the policy allows.
+const LEAVING_EXTRA_RUNS: usize = 2;
 
 /// The background task that compacts replicas.
 pub struct Compactor {
@@ -50,7 +54,8 @@ pub struct Compactor {
     pub memory: Arc<MemoryBudget>,
     pub runs: RunOptions,
     pub metrics: Arc<FlushMetrics>,
-    pub processor_supply: fn() -> ProcessorSupply,
+    pub scheduler: Arc<Scheduler>,
+    pub view: ClusterView,
     pub exec: Exec,
 }
 
@@ -117,11 +122,11 @@ impl Compactor {
         let _ = timeout_at(scanned_at + POLL_INTERVAL, self.runs.changed.notified()).await;
     }
 
-    /// Rebuilds the queue, and publishes the depth of the deepest stack.
+    /// Rebuilds the queue, and publishes the debt and the depth of the deepest stack.
     fn scan(&self, schedule: &mut Schedule) {
         let before = std::mem::take(schedule).shards;
         let now = Instant::now();
-        let mut depth = 0;
+        let (mut depth, mut backlog_bytes) = (0, 0);
         for replica in self.shards.all().iter() {
             let runs = replica.store.stats().runs;
             let written_bytes = replica.store.written_bytes();
@@ -136,6 +141,10 @@ impl Compactor {
             if activity.backoff_until > now || !replica.store.is_file_complete() || replica.is_damaged() {
                 continue;
             }
+            if self.is_spared(replica) {
+                continue;
+            }
+            backlog_bytes += runs.backlog_bytes;
             if self.is_deep(runs.depth as usize) {
                 depth = runs.depth.max(depth);
             }
@@ -146,6 +155,11 @@ impl Compactor {
             }
         }
         self.memory.set_stack_depth(depth);
+        let free_runs =
+            STACK_THROTTLE_RUNS.saturating_sub(depth.max(self.runs.layout.policy.runs_max as u64));
+        let runs_left = if self.disk_space.check().is_err() { 0 } else { free_runs };
+        let debt = compaction_debt(backlog_bytes, runs_left, self.memory.limit_bytes());
+        self.scheduler.set_debt(WorkClass::Compaction, debt);
     }
 
     /// Records the outcome of a job, and queues the replica's next compaction.
@@ -169,10 +183,10 @@ impl Compactor {
         schedule.queue.retain(|at, _| at.shard != replica.shard);
         if let Some(activity) = schedule.shards.get_mut(&replica.shard) {
             activity.is_compacting = false;
-            if has_progressed {
-                schedule.queue.extend(self.priority(&replica, activity.is_idle()).map(|at| (at, replica)));
-            } else {
+            if !has_progressed {
                 activity.backoff_until = Instant::now() + COMPACTION_BACKOFF;
+            } else if !self.is_spared(&replica) {
+                schedule.queue.extend(self.priority(&replica, activity.is_idle()).map(|at| (at, replica)));
             }
         }
         self.runs.changed.notify_one(); // the depth to publish has changed
@@ -196,10 +210,12 @@ impl Compactor {
         depth > self.runs.layout.policy.runs_max
     }
 
-    /// Whether writes depend on compactions: a stack that was due has grown by another flush, or the disk is full.
-    fn is_pressing(&self) -> bool {
-        self.memory.stack_depth() as usize > self.runs.layout.policy.runs_max + 1
-            || self.disk_space.check().is_err()
+    /// Whether a job is removing the replica, and no write depends on its compactions.
+    fn is_spared(&self, replica: &Replica) -> bool {
+        let depth_max = self.runs.layout.policy.runs_max + LEAVING_EXTRA_RUNS;
+        self.view.current().map.job(replica.shard).is_some_and(|job| job.remove == replica.id.0)
+            && (replica.store.stats().runs.depth as usize) < depth_max
+            && self.disk_space.check().is_ok()
     }
 
     async fn job(&self, replica: Arc<Replica>, is_idle: bool) -> (Arc<Replica>, Result<bool, StoreError>) {
@@ -226,21 +242,20 @@ impl Compactor {
         drop(candidates); // they pin their inputs
         let start = Instant::now();
         let before = store.stats().runs;
-        let ratio = pause_ratio((self.processor_supply)());
-        let written = store.compact_with_pauses(due, || self.is_pressing(), ratio).await?;
+        // Urgent compactions wait for this one's worker, so it gets their share if that is larger.
+        let is_urgent = due.is_urgent;
+        let share = |class| self.scheduler.share(class);
+        let class = || match is_urgent || share(WorkClass::Compaction) > share(WorkClass::Maintenance) {
+            true => WorkClass::Compaction,
+            false => WorkClass::Maintenance,
+        };
+        let written = store.compact(due, class).await?;
         let Some(bytes) = written else { return Ok(true) };
         self.metrics.compaction_seconds.observe_time(start.elapsed());
         self.metrics.compaction_written_bytes.inc_by(bytes);
         // Compactions are chosen by estimates, and a wrong estimate must not cause a busy loop.
         Ok(store.stats().runs != before)
     }
-}
-
-/// Returns how long a compaction pauses, as a multiple of its work. Under a small quota, a low priority would not keep it
-/// from taking half of the node's time, and the slowest node limits the clients of all shards.
-fn pause_ratio(supply: ProcessorSupply) -> f64 {
-    let workers = PROCESSORS_PER_WORKER as f64;
-    if supply.is_quota { workers / supply.capacity.clamp(1.0, workers) - 1.0 } else { 0.0 }
 }
 
 impl ShardActivity {

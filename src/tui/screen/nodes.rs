@@ -26,6 +26,8 @@ fn row(node: &NodeRow) -> Vec<Span<'static>> {
     let view = &node.view;
     let dash = || "-".to_owned();
     let disk = node.disk_used.map_or_else(dash, |percent| format!("{} {percent:>3}%", bar(percent, 100, 7)));
+    let background =
+        |class: usize| plain(node.background_percent.map_or_else(dash, |all| format!("{}%", all[class])));
     vec![
         plain(NodeId(view.id).to_string()),
         plain(Some(view.locality()).filter(|label| !label.is_empty()).unwrap_or_else(dash)),
@@ -39,6 +41,10 @@ fn row(node: &NodeRow) -> Vec<Span<'static>> {
         plain(node.redis_per_s.map_or_else(dash, humanize::short_count)),
         plain(format!("{:+}ms", node.clock_ahead_ms)),
         plain(node.certificate_left_ms.map_or_else(dash, humanize::short_duration)),
+        background(0),
+        background(1),
+        background(2),
+        background(3),
         plain(view.addr.clone()),
     ]
 }

@@ -8,6 +8,7 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::schedule::balance::split_points::{Obstacle, QUANTILES, SplitPoint};
 use nodenomad_model::schedule::balance::work::{Processors, Work};
 use nodenomad_model::schedule::balance::{Facts, NodeFacts, Note, ShardFacts};
+use nodenomad_net::scheduler::WorkClass;
 use nodenomad_net::wire::{BalanceNote, LoadReport, ShardWork, SplitObstacle};
 use tokio::time::Instant;
 
@@ -25,13 +26,17 @@ impl NodeReports {
     pub(super) fn measure_load(&self) {
         let sources = &self.own.sources;
         let http_requests: u64 = sources.requests.http.responses().map(|(_, count)| count).sum();
+        let replicas = sources.shards.all();
+        // All stores share one scheduler.
+        let charged = |class| replicas.first().map(|it| it.store.lane(class).charged()).unwrap_or_default();
         let reading = Reading {
             at: Instant::now(),
             cpu_ms: (sources.used)().cpu_ms,
+            background: WorkClass::ALL.map(charged),
             supply: (sources.processor_supply)(),
             gateway_requests: sources.requests.redis.commands() + http_requests,
         };
-        let report = self.own.load_meter.lock().measure(reading, &sources.shards.all());
+        let report = self.own.load_meter.lock().measure(reading, &replicas);
         if let Some(processors) = report.processors.filter(|it| it.capacity > 0.0) {
             sources.shards.heartbeat().distances.set_utilization(processors.used / processors.capacity);
         }

@@ -27,6 +27,8 @@ pub struct Reading {
     pub at: Instant,
     /// 0 if the system does not report it.
     pub cpu_ms: u64,
+    /// The CPU time of each class of background work.
+    pub background: [Duration; 4],
     pub supply: ProcessorSupply,
     pub gateway_requests: u64,
 }
@@ -76,11 +78,17 @@ impl LoadMeter {
                 ..hot.map(|replica| with_split_points(replica)).unwrap_or_default()
             }
         };
+        let [flush, compaction, copy, maintenance] = [0, 1, 2, 3]
+            .map(|n| now.background[n].saturating_sub(start.background[n]).div_f64(seconds).as_secs_f32());
         LoadReport {
             processors: Some(ProcessorUse {
                 capacity: capacity as f32,
                 used: used as f32,
                 idle: idle as f32,
+                flush,
+                compaction,
+                copy,
+                maintenance,
             }),
             fixed_work: fixed_work as f32,
             // All stores share one budget.

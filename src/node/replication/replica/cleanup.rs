@@ -77,11 +77,12 @@ async fn run_cleanup(store: &Store, group: &Group, log: &GroupLog, index: u64) -
     Ok(log.synced().await.is_ok())
 }
 
-/// Flushes without giving way to requests, because a merge has time limits also on a saturated node.
+/// Flushes with the share of a job, because a merge has time limits also on a saturated node.
 pub(super) async fn flush_for_merge(store: &Store, log: &GroupLog, group: &Group) -> Result<(), StoreError> {
     let log = log.clone();
     let synced = move || async move { log.synced().await };
-    if store.flush_urgently(synced).await?.applied.is_some() {
+    let _awaited = store.awaited_by_job();
+    if store.flush(synced).await?.applied.is_some() {
         group.notify_flushed(None).await;
     }
     Ok(())

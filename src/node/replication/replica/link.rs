@@ -39,7 +39,7 @@ impl Replica {
                 let mut applied = right.applied();
                 let has_caught_up = applied.wait_for(|at| at.index >= request.right_index).await.is_ok();
                 if has_caught_up && right.store.memtable_bytes() > UNFLUSHED_MAX_BYTES {
-                    right.flush_urgently().await?;
+                    right.flush_for_step().await?;
                 }
                 self.probe_links(right).await?;
             }
@@ -48,14 +48,14 @@ impl Replica {
                 right.wait_for_state(|state| state.frozen_by == attempt).await?;
                 self.check_mergeable(right)?;
                 if !planted(Bug::UnflushedShardLinked) {
-                    right.flush_urgently().await?;
+                    right.flush_for_step().await?;
                 }
                 self.store.link_runs(&right.store, attempt).await.map_err(|error| one_line(&error))?;
             }
             ReplicaStep::Confirm => self.confirm_links(right, attempt).await?,
         }
         if fault(Point::EarlyFlush) {
-            self.flush_urgently().await?;
+            self.flush_for_step().await?;
         }
         if fault(Point::SlowApply) {
             tokio::time::sleep(SLOW_STEP).await;
@@ -104,7 +104,7 @@ impl Replica {
     async fn flush_merge_start(&self, attempt: u64) -> Result<(), Refusal> {
         self.wait_for_state(|state| state.linking_attempt() == Some(attempt)).await?;
         if self.store.durable_state().state.linking_attempt() != Some(attempt) {
-            self.flush_urgently().await?;
+            self.flush_for_step().await?;
         }
         Ok(())
     }
@@ -137,7 +137,7 @@ impl Replica {
         Ok(())
     }
 
-    async fn flush_urgently(&self) -> Result<(), Refusal> {
+    async fn flush_for_step(&self) -> Result<(), Refusal> {
         flush_for_merge(&self.store, &self.log, &self.group).await.map_err(|error| one_line(&error))
     }
 }

@@ -31,6 +31,7 @@ use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{Identity, IdentityError, Secrets, fingerprint, key_hash};
 use nodenomad_net::rng::Rng;
+use nodenomad_net::scheduler::Scheduler;
 use nodenomad_net::transport::{Address, Transport};
 use nodenomad_net::wire::{AdminRequest, TokenNew, admin_request};
 use tokio::sync::oneshot;
@@ -419,6 +420,7 @@ fn node_deps(
         wal: WalOptions { cache_bytes: budgets.log_cache as usize, ..WalOptions::default() },
         store: StoreOptions {
             runs: RunOptions::new(budgets.page_cache, descriptors as usize),
+            scheduler: Scheduler::new(process::usage_meter()),
             feeds: FeedBudget::new(budgets.change_feeds as usize),
             ..StoreOptions::new(MemoryBudget::new(budgets.memtables))
         },

@@ -19,7 +19,6 @@
 //! This module does not decide which store to flush.
 
 mod throttle;
-mod flush_pacer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,8 +30,6 @@ use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
 use throttle::Throttle;
-
-pub(super) use flush_pacer::FlushPacer;
 
 /// Budget usage at which a flush is due, in percent. The rest is for writes that arrive during the flush.
 const FLUSH_THRESHOLD_PERCENT: u64 = 75;
@@ -46,7 +43,7 @@ const WRITE_COST_DIVISOR: u64 = 32;
 /// also below the longest wait of the node's own writes, which the other leaders therefore cannot lock out.
 const APPEND_DELAY_MAX: Duration = Duration::from_millis(400);
 /// With this many runs in a stack, writes are throttled.
-const STACK_THROTTLE_RUNS: u64 = 12;
+pub const STACK_THROTTLE_RUNS: u64 = 12;
 /// With this many runs in a stack, a replica applies no entries until a compaction finishes.
 pub(super) const STACK_MAX_RUNS: u64 = 24;
 
@@ -127,9 +124,9 @@ impl MemoryBudget {
         }
     }
 
-    /// The last value of [`MemoryBudget::set_stack_depth`].
-    pub fn stack_depth(&self) -> u64 {
-        self.stack_depth.load(Ordering::Relaxed)
+    /// Adds to [`MemoryBudget::flush_pauses`].
+    pub(super) fn record_flush_pause(&self, pause: Duration) {
+        self.paused_us.fetch_add(pause.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// The total time for which flushes have paused, because they did not have to hurry.

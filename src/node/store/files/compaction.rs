@@ -4,12 +4,11 @@
 //! compaction in progress.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use nodenomad_net::fault::ExtraBug;
+use nodenomad_net::scheduler::WorkClass;
 use nodenomad_runs::RunError;
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::{Instant, sleep};
 
 use crate::database::catch_corruption;
 use crate::error::StoreError;
@@ -17,9 +16,6 @@ use crate::handle::{Shared, Store};
 use crate::lsm::compaction::{Compacted, CompactionJob, DueCompaction};
 use crate::lsm::snapshot::RunSnapshot;
 use crate::writer::WriterState;
-
-/// The longest pause between two steps, so that a compaction soon notices when writes depend on it.
-const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 impl Store {
     /// The most pressing compaction of this store's runs, or `None` if none is due or one is in progress. `is_idle`
@@ -40,7 +36,7 @@ impl Store {
     }
 
     /// Merges the runs of `due` and commits the result. Returns the bytes written, or `None` if the inputs changed in
-    /// the meantime. Before each step, `is_pressing` decides between normal and low thread priority.
+    /// the meantime. `class` is called before each step.
     ///
     /// # Errors
     /// `Postponed` if resources run out, in which case nothing has changed. `Failed` if a write fails, in which case
@@ -48,20 +44,7 @@ impl Store {
     pub async fn compact(
         &self,
         due: DueCompaction,
-        is_pressing: impl Fn() -> bool,
-    ) -> Result<Option<u64>, StoreError> {
-        self.compact_with_pauses(due, is_pressing, 0.0).await
-    }
-
-    /// Like [`Store::compact`], but pauses after each step of low priority, for `pause_ratio` times its duration.
-    ///
-    /// # Errors
-    /// Those of [`Store::compact`].
-    pub async fn compact_with_pauses(
-        &self,
-        due: DueCompaction,
-        is_pressing: impl Fn() -> bool,
-        pause_ratio: f64,
+        class: impl Fn() -> WorkClass,
     ) -> Result<Option<u64>, StoreError> {
         let mut has_compacted = self.shared.compacting.lock().await;
         self.shared.check_usable()?;
@@ -72,7 +55,7 @@ impl Store {
         if !std::mem::replace(&mut *has_compacted, true) {
             self.sweep().await?;
         }
-        let merged = self.merge_runs(due, is_pressing, pause_ratio).await;
+        let merged = self.merge_runs(due, class).await;
         let writer = self.shared.writer.clone().lock_owned().await;
         let shared = self.shared.clone();
         self.shared.exec.blocking(move || shared.commit_compaction(writer, merged)).await
@@ -86,8 +69,7 @@ impl Store {
     async fn merge_runs(
         &self,
         mut due: DueCompaction,
-        is_pressing: impl Fn() -> bool,
-        pause_ratio: f64,
+        class: impl Fn() -> WorkClass,
     ) -> Result<Compacted, StoreError> {
         let Shared { exec, directory, .. } = &*self.shared;
         let failed = |error: RunError| self.shared.merge_error(error);
@@ -99,18 +81,13 @@ impl Store {
         loop {
             let shared = self.shared.clone();
             let step = move || shared.merge_step(move || job.step().map(|is_done| (job, is_done)));
-            let begin = Instant::now();
-            let is_urgent = is_pressing();
-            let stepped = if is_urgent { exec.blocking(step).await } else { exec.low_priority(step).await };
-            let (rest, is_done) = stepped?;
+            let lane = self.lane(self.shared.inherited_class(class()));
+            let (rest, is_done) = lane.step(step).await?;
             if is_done {
                 let shared = self.shared.clone();
-                return exec.blocking(move || shared.merge_step(move || rest.finish())).await;
+                return lane.step(move || shared.merge_step(move || rest.finish())).await;
             }
             job = rest;
-            if !is_urgent && pause_ratio > 0.0 {
-                sleep(begin.elapsed().mul_f64(pause_ratio).min(PAUSE_MAX)).await;
-            }
         }
     }
 }

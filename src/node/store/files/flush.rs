@@ -6,9 +6,10 @@
 
 use std::sync::Arc;
 
+use nodenomad_model::schedule::background::flush_debt;
+use nodenomad_net::scheduler::{Pace, WorkClass};
 use tokio::sync::OwnedMutexGuard;
 
-use crate::budget::FlushPacer;
 use crate::database::catch_corruption;
 use crate::engine::{BoxError, FrozenState};
 use crate::error::StoreError;
@@ -16,13 +17,6 @@ use crate::handle::{DurableState, Shared, Store, durable_state_of};
 use crate::lsm::snapshot::RunSnapshot;
 use crate::memory::memtable::Memtable;
 use crate::writer::WriterState;
-
-/// Whether a flush gives way to requests.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Pace {
-    Background,
-    Urgent,
-}
 
 impl Store {
     /// Freezes the memtable and the state, awaits `log_synced`, and then writes the frozen data atomically
@@ -38,49 +32,14 @@ impl Store {
         F: Future<Output = Result<(), E>>,
         E: Into<BoxError>,
     {
-        self.flush_at(Pace::Background, log_synced).await
-    }
-
-    /// Like [`Store::flush`], without pauses and at normal thread priority, because requests wait for it.
-    ///
-    /// # Errors
-    /// Those of [`Store::flush`].
-    pub async fn flush_urgently<F, E>(
-        &self,
-        log_synced: impl FnOnce() -> F,
-    ) -> Result<DurableState, StoreError>
-    where
-        F: Future<Output = Result<(), E>>,
-        E: Into<BoxError>,
-    {
-        self.flush_at(Pace::Urgent, log_synced).await
-    }
-
-    async fn flush_at<F, E>(
-        &self,
-        pace: Pace,
-        log_synced: impl FnOnce() -> F,
-    ) -> Result<DurableState, StoreError>
-    where
-        F: Future<Output = Result<(), E>>,
-        E: Into<BoxError>,
-    {
         let writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;
         let Some(frozen) = self.shared.freeze() else { return Ok(self.durable_state()) };
         log_synced().await.map_err(|error| StoreError::Log(error.into()))?;
         let shared = self.shared.clone();
-        // A merge may need the writer lock while requests wait.
-        let is_merging = frozen.state.frozen_by != 0 || frozen.state.taking.is_some();
-        let pace = if is_merging { Pace::Urgent } else { pace };
+        let lane = shared.lane(shared.flush_class(&frozen));
         // The guard moves into the closure, so that the lock stays held even if this future is dropped.
-        let write = move || shared.write_frozen(writer, pace, &frozen);
-        // Writes wait for a flush that falls behind, so one that starts late or during an overload gets normal priority.
-        let memory = &self.shared.options.memory;
-        match pace == Pace::Urgent || memory.is_flush_due() || memory.throttled_for().is_some() {
-            true => self.shared.exec.blocking(write).await,
-            false => self.shared.exec.low_priority(write).await,
-        }
+        lane.run(move |pace| shared.write_frozen(writer, pace, &frozen)).await
     }
 
     /// Removes the run files that neither the manifest nor a reader refers to.
@@ -120,22 +79,31 @@ impl Shared {
         })
     }
 
+    /// Updates the debt of flushes, and returns the class of the next step of this one.
+    fn flush_class(&self, frozen: &FrozenState) -> WorkClass {
+        let memory = &self.options.memory;
+        // During a merge, writes may be waiting for the writer lock.
+        let is_merging = frozen.state.frozen_by != 0 || frozen.state.taking.is_some();
+        let debt = if is_merging { 1.0 } else { flush_debt(memory.used_bytes(), memory.limit_bytes()) };
+        self.options.scheduler.set_debt(WorkClass::Flush, debt);
+        self.inherited_class(WorkClass::Flush)
+    }
+
     /// Writes the frozen state and memtables. Blocks.
     fn write_frozen(
         &self,
         mut writer: OwnedMutexGuard<WriterState>,
-        pace: Pace,
+        pace: &mut Pace,
         frozen: &FrozenState,
     ) -> Result<DurableState, StoreError> {
         let engine = writer.engine.as_mut().ok_or(StoreError::Closed)?;
-        let mut pacer = FlushPacer::new(&self.options.memory, self.exec);
         let mut step = || {
-            if pace == Pace::Background {
-                pacer.step();
-            }
+            pace.set_class(self.flush_class(frozen));
+            pace.step();
         };
         let flushed =
             catch_corruption(|| engine.flush(frozen, &mut step)).map_err(|error| self.write_error(error));
+        self.options.memory.record_flush_pause(pace.paused());
         let durable = flushed.map(|()| self.publish(engine.snapshot().clone(), &frozen.tables));
         self.remove_unused_runs(&writer)?;
         durable

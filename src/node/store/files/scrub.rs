@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use nodenomad_machine::disk::Disk;
+use nodenomad_net::scheduler::{Pace, WorkClass};
 use nodenomad_net::wire::ScrubPosition;
 use nodenomad_runs::{ReadContext, Run, RunStream};
 
@@ -84,25 +85,23 @@ impl Store {
             runs.manifest().files().filter(|one| one.number < number).max_by_key(|one| one.number).cloned()
         });
         let Some(run) = next else { return Ok(ScrubbedPart::default()) };
-        let exec = self.shared.exec;
         let directory = self.shared.directory.clone();
         let cache = self.shared.options.runs.cache.clone();
         let context = ReadContext { cache, corruption: Default::default() };
-        let verify = move || -> Result<ScrubbedPart, EngineError> {
+        let verify = move |pace: &mut Pace| -> Result<ScrubbedPart, EngineError> {
             let bytes = run.description().file_bytes;
             // If this fails, so does `Run::open`, whose error names the file.
             if let Ok(file) = directory.disk.open(&directory.path_of(run.number), false) {
                 file.drop_cache(0..bytes);
             }
-            let mut pacer = exec.duty_cycle();
             let reopened = Run::open(directory.file(run.number), run.description().clone(), &context)?;
             let mut stream = RunStream::new(reopened);
             while stream.next_chunk(RUN_READ_BYTES)?.is_some() {
-                pacer.pause();
+                pace.step();
             }
             Ok(ScrubbedPart { bytes, next: Some(ScrubPosition { offset: 0, runs_below: Some(run.number) }) })
         };
-        exec.low_priority(verify).await
+        self.lane(WorkClass::Maintenance).run(verify).await
     }
 }
 

@@ -48,6 +48,7 @@ impl Store {
     /// `Damaged`, `Failed` and `Closed`.
     #[compile_once]
     pub async fn export_runs(&self) -> Result<RunExport, StoreError> {
+        let _awaited = self.awaited_by_job();
         // A flush in progress may narrow the bounds, and the child of a split may still be writing its file.
         drop(self.shared.writer.lock().await);
         self.rewrite_foreign_rows().await?;
@@ -94,13 +95,14 @@ impl Store {
     /// `Damaged`, `Failed` and `Closed`.
     #[compile_once]
     pub async fn rewrite_foreign_rows(&self) -> Result<(), StoreError> {
+        let _awaited = self.awaited_by_job();
         while let Some(due) = self.due_for_foreign_rows() {
             let disk = self.shared.disk.clone();
             let free_bytes = self.shared.exec.blocking(move || disk.free_bytes()).await.unwrap_or(0);
             if free_bytes < due.output_bytes() + REWRITE_RESERVE_BYTES {
                 break;
             }
-            match self.compact(due, || true).await {
+            match self.compact(due, || WorkClass::Copy).await {
                 Err(StoreError::Postponed(_)) => break,
                 compacted => _ = compacted?,
             }

@@ -139,7 +139,7 @@ impl RunBuilder {
             open.live.add(Bucket::of_row(row.stamp, row.bytes()));
         }
         self.bytes_since_write_back += row.bytes() as u64;
-        if self.bytes_since_write_back >= self.directory.layout.step_bytes {
+        if self.bytes_since_write_back >= self.directory.write_back_bytes() {
             self.bytes_since_write_back = 0;
             open.writer.write_back()?;
         }

@@ -23,6 +23,8 @@ use super::summary::{Summary, Timeline};
 const RUN_SLACK_DIVISOR: u64 = 16;
 /// An idle partition is compacted once its keys divided by this have expired.
 const EXPIRED_MAX_DIVISOR: u64 = 100;
+/// Merging this many bytes takes about a millisecond.
+const STEP_MAX_BYTES: u64 = 256 << 10;
 
 /// A compaction that is due. It keeps its inputs from being removed, so it should start soon.
 #[derive(Clone)]
@@ -167,7 +169,7 @@ impl CompactionJob {
         let everything = KeyRange::new(Key::FIRST, None);
         let rows = Merge::all_versions(due.inputs.iter().map(|one| &one.run), &everything, ReadMode::Bulk)?;
         let builder = RunBuilder::new(directory.clone(), options);
-        Ok(CompactionJob { due, rows, builder, step_bytes: directory.layout.step_bytes })
+        Ok(CompactionJob { due, rows, builder, step_bytes: directory.layout.step_bytes.min(STEP_MAX_BYTES) })
     }
 
     /// Merges the next rows. Returns true once all are merged.

@@ -32,6 +32,9 @@ const KEY_SHARE_DIVISOR: u64 = 16;
 const KEY_SHARE_MAX_BYTES: u64 = 32 << 20;
 /// Client reads that wait for the disk at the same time, per node. Prefetching has the same limit.
 const DISK_READS_MAX: usize = 64;
+/// The bytes of all unfinished run files of a node that the device has not accepted yet. A sync of the log can queue
+/// behind them.
+const UNSYNCED_MAX_BYTES: u64 = 4 << 20;
 
 /// The resources and sizes that the runs of all stores of a node share.
 #[derive(Clone, Debug)]
@@ -45,6 +48,8 @@ pub struct RunOptions {
     pub layout: RunLayout,
     /// Notified when any of the stores has new runs, so that a compaction may be due.
     pub changed: Arc<Notify>,
+    /// Each file that is being written holds a weak reference to this, so that they can be counted.
+    pub writers: Arc<()>,
 }
 
 /// Sizes that never change a result. Tests shrink them, so that a few rows cross every bound.
@@ -54,7 +59,7 @@ pub struct RunLayout {
     pub policy: Policy,
     /// About this many keys of a flush are looked up, to estimate how much the flush replaces.
     pub sample_keys: usize,
-    /// Bytes of rows in one step of a compaction, and between two write-backs.
+    /// The most bytes of rows in one step of a compaction, and between two write-backs.
     pub step_bytes: u64,
 }
 
@@ -65,6 +70,7 @@ pub struct RunDirectory {
     pub layout: RunLayout,
     context: ReadContext,
     files: Mutex<Files>,
+    writers: Arc<()>,
 }
 
 #[derive(Default)]
@@ -83,6 +89,7 @@ enum Holder {
 pub struct Reservation {
     pub number: u64,
     _token: Arc<()>,
+    _writer: Weak<()>,
 }
 
 impl RunOptions {
@@ -99,6 +106,7 @@ impl RunOptions {
             prefetch_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
             layout: RunLayout::default(),
             changed: Arc::default(),
+            writers: Arc::default(),
         }
     }
 }
@@ -131,7 +139,13 @@ impl RunDirectory {
         }
         let context = ReadContext { cache: options.cache.clone(), corruption: corruption.shared() };
         let files = Mutex::new(files);
-        Ok(Arc::new(RunDirectory { disk, path: path.to_owned(), layout: options.layout, context, files }))
+        let (layout, writers) = (options.layout, options.writers.clone());
+        Ok(Arc::new(RunDirectory { disk, path: path.to_owned(), layout, context, files, writers }))
+    }
+
+    /// How many bytes a file may grow by between two write-backs: its part of the node's limit.
+    pub fn write_back_bytes(&self) -> u64 {
+        self.layout.step_bytes.min(UNSYNCED_MAX_BYTES / Arc::weak_count(&self.writers).max(1) as u64)
     }
 
     /// Takes charge of a file that was linked into the directory. It counts as unused until it is opened.
@@ -153,7 +167,7 @@ impl RunDirectory {
         let number = files.next_number;
         files.skip(number);
         files.holders.insert(number, Holder::Reserved(Arc::downgrade(&token)));
-        Reservation { number, _token: token }
+        Reservation { number, _token: token, _writer: Arc::downgrade(&self.writers) }
     }
 
     /// Starts a new run. `now` distinguishes it from an earlier file with the same name.

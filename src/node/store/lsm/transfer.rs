@@ -202,7 +202,7 @@ impl IncomingFiles {
                 self.end_file(current)?;
                 continue;
             }
-            if end - current.writing_back.end >= self.directory.layout.step_bytes {
+            if end - current.writing_back.end >= self.directory.write_back_bytes() {
                 current.write_back(end).map_err(RunError::Sync)?;
             }
             self.current = Some(current);

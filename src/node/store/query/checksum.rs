@@ -9,6 +9,7 @@ use nodenomad_model::data::checksum::Checksum;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::Version;
 use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::scheduler::WorkClass;
 
 use super::store_snapshot::StoreSnapshot;
 use crate::engine::EngineError;
@@ -47,8 +48,11 @@ impl Store {
         }
         let own = snapshot.range.as_ref().map(|own| own.intersection(range));
         let Some(range) = own.filter(|range| !range.is_empty()) else { return Ok(ChecksumPage::default()) };
-        let page = self.shared.exec.blocking(move || snapshot.checksum(&range, at, known));
-        page.await.map_err(|error| self.shared.classify_error(error))
+        // A backup waits for the checksum of each chunk, so this paces the whole backup.
+        let lane = self.lane(WorkClass::Maintenance);
+        lane.step(move || snapshot.checksum(&range, at, known))
+            .await
+            .map_err(|error| self.shared.classify_error(error))
     }
 }
 

@@ -13,6 +13,7 @@ use crate::engine::load;
 use crate::lsm::snapshot::RunSnapshot;
 use nodenomad_net::fault::{Armed, arm, disarm};
 use nodenomad_net::rng::Rng;
+use nodenomad_net::scheduler::WorkClass;
 
 /// The simulated time before each blocking job. A future therefore runs at most one job per poll.
 const JOB_DELAY: Duration = Duration::from_millis(1);
@@ -169,7 +170,10 @@ pub fn any_compaction(store: &Store, rng: &Rng) -> Option<DueCompaction> {
 
 pub async fn compact_any(store: &Store, rng: &Rng) {
     if let Some(due) = any_compaction(store, rng) {
-        assert!(store.compact(due, || true).await.unwrap().is_some(), "the inputs have not changed");
+        assert!(
+            store.compact(due, || WorkClass::Compaction).await.unwrap().is_some(),
+            "the inputs have not changed"
+        );
     }
 }
 
@@ -181,7 +185,7 @@ pub async fn compact_fully(store: &Store) -> Result<(), StoreError> {
         partitions.map(|one| runs.rules().of_top_runs(one, one.stack.len(), true)).collect()
     };
     for due in full {
-        assert!(store.compact(due, || true).await?.is_some(), "the inputs have not changed");
+        assert!(store.compact(due, || WorkClass::Compaction).await?.is_some(), "the inputs have not changed");
     }
     Ok(())
 }
@@ -190,7 +194,10 @@ pub async fn compact_fully(store: &Store) -> Result<(), StoreError> {
 pub async fn compact_while_due(store: &Store, is_idle: bool) {
     for _ in 0..COMPACTIONS_MAX {
         let Some(due) = store.due_compaction(is_idle) else { return };
-        assert!(store.compact(due, || true).await.unwrap().is_some(), "the inputs have not changed");
+        assert!(
+            store.compact(due, || WorkClass::Compaction).await.unwrap().is_some(),
+            "the inputs have not changed"
+        );
     }
     panic!("the compactions do not end: {:?}", store.stats());
 }
@@ -199,7 +206,7 @@ pub async fn compact_while_due(store: &Store, is_idle: bool) {
 pub async fn collect_garbage(store: &Store) {
     store.sweep().await.unwrap();
     if let Some(due) = store.due_compaction(true) {
-        store.compact(due, || false).await.unwrap();
+        store.compact(due, || WorkClass::Compaction).await.unwrap();
     }
 }
 
@@ -215,7 +222,7 @@ pub struct SteppedCompaction {
 impl SteppedCompaction {
     pub fn new(store: &Store, due: DueCompaction) -> SteppedCompaction {
         let owned = store.clone();
-        let future = Box::pin(async move { owned.compact(due, || true).await });
+        let future = Box::pin(async move { owned.compact(due, || WorkClass::Compaction).await });
         SteppedCompaction { store: store.clone(), future }
     }
 

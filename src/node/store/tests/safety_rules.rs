@@ -13,6 +13,7 @@ use super::merges::half;
 use super::*;
 use nodenomad_machine::disk::Disk;
 use nodenomad_net::fault::ExtraBug;
+use nodenomad_net::scheduler::WorkClass;
 use nodenomad_net::wire::ScrubPosition;
 
 const ROWS: usize = 20;
@@ -90,7 +91,7 @@ async fn close_before_an_abandoned_step() {
         let barrier = barrier.clone();
         assert!(poll_once(store.exec().blocking(move || barrier.wait())).is_none());
         is_queued.notify_one();
-        true
+        WorkClass::Compaction
     };
     tokio::select! {
         biased;
@@ -246,7 +247,7 @@ async fn merge_the_runs_above_the_base() {
     put_rows(&mut log, 0..1, "2");
     log.watermark(log.stamp);
     log.flush_into(&store).await;
-    store.compact(top_runs(&store, 2), || true).await.unwrap().unwrap();
+    store.compact(top_runs(&store, 2), || WorkClass::Compaction).await.unwrap().unwrap();
     assert_eq!(names(&store), names_without(&[3, 4]));
     compact_fully(&store).await.unwrap();
     assert_eq!(names(&store), names_without(&[3, 4]));
@@ -445,7 +446,11 @@ async fn delete_on_a_full_disk() {
     assert!(store.most_reclaiming_compaction().is_none(), "the watermark is not durable yet");
     assert!(store.needs_flush_before_compaction());
     flush(&store).await.unwrap();
-    store.compact(store.most_reclaiming_compaction().unwrap(), || true).await.unwrap().unwrap();
+    store
+        .compact(store.most_reclaiming_compaction().unwrap(), || WorkClass::Compaction)
+        .await
+        .unwrap()
+        .unwrap();
     assert!(store.stats().runs.file_bytes < before / 10);
     assert_eq!(store.digest().await.unwrap(), log.digest().await);
     assert_no_unused_files(&store);

@@ -187,6 +187,7 @@ where
     let is_due = (bytes >= FLUSH_MIN_BYTES || store.needs_flush_to_trim())
         && store.is_file_complete()
         && fits(&**store.disk(), 2 * bytes as u64).unwrap_or(false);
+    let _awaited = store.awaited_by_job();
     // An error that stops the store is also reported to the store's next caller.
     is_due && store.flush(log_synced).await.is_ok()
 }

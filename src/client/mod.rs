@@ -204,7 +204,7 @@ pub use data::count::name_between;
 #[doc(hidden)]
 pub use data::memory_tier::MemoryOutcome;
 #[doc(hidden)]
-pub use data::txn::{RANGE_MAX_BYTES, Reading};
+pub use data::txn::{HeldTurn, RANGE_MAX_BYTES, Reading, TxnAttempts};
 #[doc(hidden)]
 pub use effects::Effects;
 #[doc(hidden)]

@@ -146,6 +146,8 @@ listed! {
         LocksLeftAlone,
         /// A retried commit is executed without first checking its status on the primary shard.
         RepeatCarriedOut,
+        /// A `Decide` that conflicts with a turn is refused without a log entry.
+        DecideRefusedInMemory,
         /// A transaction's operations on a shard go into one log entry, regardless of their size.
         OnePartAShard,
         /// A dependency on a key's existence is treated as a dependency on its version.

@@ -39,6 +39,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cert_renewal::RenewingTransport;
 use super::congestion::{self, CongestionControl, Flow};
+use super::contention::Contention;
 use super::pool::Pool;
 use super::request_queue::ClientQueues;
 use super::retry::{ATTEMPT_MS, AttemptError, Progress};
@@ -146,6 +147,7 @@ pub(crate) struct SharedState {
     pub(crate) local_node: Option<LocalNode>,
     pub(crate) pool: Pool,
     pub(crate) congestion: CongestionControl,
+    pub(crate) contention: Contention,
     map: ArcSwap<ClusterMap>,
     hints: Mutex<RoutingHints>,
     /// For each shard of the memory tier: the ID of its last known table, and a timestamp of that table.
@@ -190,9 +192,11 @@ impl Cluster {
     /// Creates the state without contacting any member.
     pub(crate) fn new(options: Options, local_node: Option<LocalNode>) -> Cluster {
         let rng = options.chance.fork();
+        let number = rng.number();
         let shared = SharedState {
             exec: options.exec,
-            session: Session::new(rng.number()),
+            session: Session::new(number),
+            contention: Contention::new(number),
             rng,
             name: options.name,
             endpoints: options.endpoints,

@@ -8,6 +8,7 @@ pub(super) mod warnings;
 pub(super) mod session;
 pub(super) mod pool;
 pub(super) mod congestion;
+pub(super) mod contention;
 pub(super) mod retry;
 pub(super) mod request_queue;
 pub(super) mod cert_renewal;

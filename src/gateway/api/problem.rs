@@ -173,6 +173,8 @@ pub struct Details {
     pub key: Option<Bytes>,
     /// The name of a transaction whose outcome is unknown.
     pub transaction: Option<String>,
+    /// The ticket with which the next run of a transaction gets a turn.
+    pub ticket: Option<Bytes>,
     /// Further members of the JSON object.
     pub members: serde_json::Map<String, serde_json::Value>,
 }
@@ -206,6 +208,7 @@ impl Problem {
             retry_after_ms: matches!(code, Code::Unavailable | Code::Overloaded).then_some(1000),
             key: None,
             transaction: None,
+            ticket: None,
             members: serde_json::Map::new(),
         }))
     }
@@ -330,6 +333,9 @@ impl Problem {
         if let Some(name) = &self.transaction {
             set("transaction", name.clone().into());
         }
+        if let Some(ticket) = &self.ticket {
+            set("ticket", base64::Engine::encode(&base64::prelude::BASE64_URL_SAFE_NO_PAD, ticket).into());
+        }
         match self.key.as_deref().map(|key| (key, std::str::from_utf8(key))) {
             Some((_, Ok(text))) => set("key", text.into()),
             Some((key, Err(_))) => {
@@ -366,6 +372,7 @@ impl Problem {
                 .filter(|name| name.len() <= TEXT_MAX_BYTES)
                 .unwrap_or_default(),
             seen,
+            ticket: self.ticket.clone().unwrap_or_default(),
             operation: self.members.get("operation").and_then(serde_json::Value::as_u64),
         }
     }

@@ -12,7 +12,7 @@ use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use nodenomad_api::data::query::{QueryRun, parameters, warning_message};
 use nodenomad_api::data::read::{self, Scan};
 use nodenomad_api::data::write::{self, Written};
-use nodenomad_api::data::{batch, changes, collections, convert, coordination, pubsub};
+use nodenomad_api::data::{batch, changes, collections, convert, coordination, pubsub, turns};
 use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, OrProblem, Problem};
@@ -234,16 +234,23 @@ async fn snapshot(call: Call, request: proto::SnapshotRequest) -> Result<proto::
     const FAILED: &str = "cannot take a snapshot";
     let ranges = convert::ranges(&request.ranges)?;
     let reading = convert::ranges(&request.reading)?;
-    if reading.is_empty() {
-        return Ok(proto::SnapshotResponse { at: read::snapshot(&call, &ranges).await?.0, partial: false });
-    }
-    if !ranges.is_empty() {
+    if !reading.is_empty() && !ranges.is_empty() {
         return Err(Problem::invalid("`ranges` cannot be combined with `reading`"));
     }
-    if request.extend == 0 {
-        let first = call.client().first_timestamp(&reading).await.or_problem(FAILED)?;
-        call.note_leader(reading[0].start.name());
-        return Ok(proto::SnapshotResponse { at: first.at.0, partial: first.is_partial });
+    if reading.is_empty() || request.extend == 0 {
+        let mut response =
+            turns::poll(&call, &request, if reading.is_empty() { &ranges } else { &reading }).await?;
+        if response.queued {
+            return Ok(response);
+        }
+        if let Some(range) = reading.first() {
+            let first = call.client().first_timestamp(&reading).await.or_problem(FAILED)?;
+            call.note_leader(range.start.name());
+            (response.at, response.partial) = (first.at.0, first.is_partial);
+        } else {
+            response.at = read::snapshot(&call, &ranges).await?.0;
+        }
+        return Ok(response);
     }
     let mut limits = request.limits.into_iter();
     let mut with_limit = |range| {
@@ -257,7 +264,7 @@ async fn snapshot(call: Call, request: proto::SnapshotRequest) -> Result<proto::
         .extend_snapshot(Timestamp(request.extend), &earlier, &reading)
         .await
         .or_problem(FAILED)?;
-    Ok(proto::SnapshotResponse { at: at.map_or(0, |at| at.0), partial: at.is_some() })
+    Ok(proto::SnapshotResponse { at: at.map_or(0, |at| at.0), partial: at.is_some(), ..Default::default() })
 }
 
 async fn range(call: Call, request: proto::RangeRequest) -> Result<Messages<proto::RangeResponse>, Problem> {

@@ -113,6 +113,7 @@ fn problem_schema() -> Value {
             "key": text("The key that caused a conflict."),
             "key_b64": { "$ref": "#/components/schemas/Base64" },
             "transaction": text("The name of a transaction whose outcome is unknown."),
+            "ticket": text("After the conflict of an optimistic transaction: gives its next run a turn; see `/v1/snapshot`."),
             "current": {
                 "description": "With status 412 from `/v1/kv`: the key's row, or null if the key does not exist.",
                 "oneOf": [{ "$ref": "#/components/schemas/Row" }, { "type": "null" }]

@@ -1,4 +1,4 @@
-//! Rules for single requests: their admission, tracing and sharing, whether a node can commit them, and the syntax of
+//! Rules for single requests: their admission, turns, tracing and sharing, whether a node can commit them, and the syntax of
 //! their scripts, patterns and locks.
 
 pub mod commit_progress;
@@ -10,3 +10,4 @@ pub mod text;
 pub mod script;
 pub mod glob;
 pub mod lock;
+pub mod turns;

@@ -18,9 +18,9 @@ use crate::counters::worker_states::WorkerStates;
 use crate::outbox::OutboxLink;
 
 /// The label values for client operations.
-const OPERATIONS: [&str; 13] = [
+const OPERATIONS: [&str; 14] = [
     "get", "range", "write", "map", "status", "digest", "admin", "monitor", "fresh", "commit", "outcome",
-    "changes", "audit",
+    "changes", "audit", "turn",
 ];
 /// The number of leading entries in `OPERATIONS` that read or write keys.
 const KEY_OPERATIONS: usize = 3;
@@ -79,6 +79,7 @@ pub fn operation(body: &request::Body) -> usize {
         request::Body::Outcome(_) => 10,
         request::Body::Changes(_) | request::Body::Versions(_) => 11,
         request::Body::Audit(_) => 12,
+        request::Body::Turn(_) => 13,
     }
 }
 

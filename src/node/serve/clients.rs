@@ -336,9 +336,10 @@ impl NodeRequestHandler {
             request::Body::Commit(commit) => boxed(move || {
                 self.unless_cut_off(
                     FailureCode::FailureUnknown,
-                    self.commit_audited(from, id, deadline, commit),
+                    self.commit_audited(from, id, deadline, commit, context.turn),
                 )
             }),
+            request::Body::Turn(req) => boxed(move || self.turn(req, caller_of(from, context).user)),
             request::Body::Outcome(req) => boxed(move || self.outcome(req)),
             request::Body::Changes(req) => boxed(move || self.watch(from, id, req)),
             request::Body::Versions(req) => boxed(move || self.versions(req)),
@@ -514,6 +515,7 @@ fn shard_of(body: &request::Body) -> ShardId {
         | request::Body::Audit(_)
         | request::Body::Debug(_)
         | request::Body::Fresh(_)
+        | request::Body::Turn(_)
         | request::Body::Commit(_)
         | request::Body::Outcome(_) => ShardId::META,
     }

@@ -171,7 +171,7 @@ impl NodeRequestHandler {
 
     /// Returns the write as it must be proposed, and its size in bytes, or `None` if it must be skipped.
     fn accept_shared_write(&self, caller: &Peer, replica: &Replica, write: Write) -> Option<(Write, usize)> {
-        if !is_shareable(&write.operations) {
+        if !is_shareable(&write.operations) || self.transactions.meets_turn(replica, &write.operations) {
             return None;
         }
         let body = request::Body::Write(WriteRequest { shard: replica.shard.0, write: Some(write) });

@@ -92,11 +92,11 @@ impl Client {
     /// # Errors
     /// The same as for [`Client::txn`].
     pub async fn if_then_else(&self, branches: Branches) -> Result<BranchOutcome, Error> {
-        let mut attempts = TxnAttempts::new(self);
+        let (mut attempts, transaction) = (TxnAttempts::new(self), branches.to_wire()?);
         loop {
-            match self.if_then_else_once(&branches).await {
+            match attempts.commit(&transaction).await {
+                Ok(committed) => return self.to_branch_outcome(&branches, committed).await,
                 Err(error) => attempts.back_off_or_fail(error).await?,
-                done => return done,
             }
         }
     }

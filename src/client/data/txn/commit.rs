@@ -183,9 +183,11 @@ impl Txn {
     /// instead. The shard keeps the outcome for other processes until `finalized` is dropped.
     #[doc(hidden)]
     pub async fn commit_finalized(&self, finalized: &FinalizedTxn) -> Result<Timestamp, Error> {
-        let cluster = &self.0.client.0;
+        let cluster = self.committer().0;
         let mut retry = cluster.write_retry(|| finalized.transaction.encoded_len());
-        match cluster.send(&mut retry, finalized).await? {
+        let sent = cluster.send(&mut retry, finalized).await;
+        self.end_turn(sent.as_ref().err(), || finalized.transaction.clone());
+        match sent? {
             CommitResult::Committed(committed) => Ok(*self.0.committed_at.get_or_init(|| committed.stamp)),
             CommitResult::Aborted => Err(Error::Conflict(Cause::Aborted)),
         }

@@ -191,6 +191,8 @@ impl Txn {
     async fn partial_timestamp(&self, reading: Vec<Reading>) -> Result<Option<Timestamp>, Error> {
         let Some(named) = &self.0.named else { return Ok(None) };
         let mut named = named.lock().await;
+        let ticket = self.first_ticket(reading.iter().map(|it| &it.range));
+        self.queue_with(ticket).await;
         if self.0.at.initialized()
             || reading.len() > RANGES_MAX
             || !reading.iter().all(|read| is_listable(&read.range))
@@ -236,6 +238,6 @@ impl Txn {
 }
 
 /// Whether a scan reveals the changes of these keys.
-fn is_listable(range: &KeyRange) -> bool {
+pub(super) fn is_listable(range: &KeyRange) -> bool {
     !range.start.is_hidden() && !range.start.is_system() && range.start.owner_of_page().is_none()
 }

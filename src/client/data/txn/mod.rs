@@ -30,10 +30,10 @@
 //! snapshot was requested. See `docs/consistency.md` for how writes to different shards are ordered.
 //! [`Txn::strict`] makes such a transaction strictly serializable too.
 //!
-//! Retries are limited ([`TRIES_MAX`]) and use exponential backoff. A conflict error names the conflicting
+//! Retries are limited ([`TRIES_MAX`]). After a conflict, the next run waits for its *turn* on the keys that it has read,
+//! during which other writes of those keys wait. A conflict error names the conflicting
 //! key. If the outcome cannot be determined, the error is [`Error::Unknown`] and contains the transaction's
-//! ID, which [`Client::transaction_outcome`] accepts. A transaction does not wait for other transactions or
-//! take locks before it commits.
+//! ID, which [`Client::transaction_outcome`] accepts.
 
 mod draft;
 mod commit;
@@ -41,6 +41,7 @@ mod snapshot;
 mod branches;
 mod strict;
 mod first_read;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
@@ -63,15 +64,16 @@ use tokio::sync::OnceCell;
 use super::range::{RangeQuery, Row};
 use crate::error::{Cause, Error};
 use crate::kv::{self, Client, FoundRow, Meter, ReadOptions, Value};
-use crate::request::retry::{Retry, RetryKind};
 
 pub use branches::{BranchOperation, BranchOutcome, BranchResult, Branches};
 pub use commit::{Committed, FinalizedTxn, TransactionOutcome};
 pub use draft::{Draft, PlannedWrite};
 pub use first_read::Reading;
 pub use snapshot::Snapshot;
+pub use turns::{HeldTurn, TxnAttempts};
 
 use first_read::{RANGES_MAX, RESTARTS_MAX};
+use turns::RunTurn;
 
 /// Maximum number of keys that one transaction can read and write. Each row that a range scan returns counts
 /// as a key.
@@ -103,13 +105,7 @@ struct TxnState {
     name: Mutex<Option<TransactionName>>,
     committed_at: OnceLock<Timestamp>,
     is_strict: AtomicBool,
-}
-
-/// Counts the attempts of one transaction, and backs off between them.
-struct TxnAttempts {
-    client: Client,
-    left: u32,
-    backoff: Retry,
+    turn: Mutex<RunTurn>,
 }
 
 impl Client {
@@ -134,6 +130,7 @@ impl Client {
         let mut named = BTreeSet::new();
         loop {
             let txn = self.start_txn(Draft::default(), (restarts < RESTARTS_MAX).then(|| named.clone()));
+            txn.begin_run(std::any::type_name::<W>(), attempts.turn.take());
             let result = work(txn.clone()).await;
             let restart_cause = txn.0.restart_cause.lock().take();
             let error = match (result, restart_cause) {
@@ -152,6 +149,7 @@ impl Client {
                     Err(error) => error,
                 },
             };
+            attempts.ticket = txn.end_run(std::any::type_name::<W>());
             attempts.back_off_or_fail(error).await?;
         }
     }
@@ -177,6 +175,7 @@ impl Client {
             name: Mutex::default(),
             committed_at: OnceLock::new(),
             is_strict: AtomicBool::new(false),
+            turn: Mutex::new(RunTurn::new(None)),
         }))
     }
 }
@@ -434,6 +433,7 @@ impl Txn {
     /// Rolls the transaction back. Nothing is written, and the transaction can no longer be used.
     pub fn roll_back(&self) {
         *self.0.draft.lock() = None;
+        self.end_turn(None, Default::default);
     }
 
     /// Returns the transaction's read set and buffered writes, so that it can be resumed later, even in
@@ -462,6 +462,8 @@ impl Txn {
     /// Like [`Txn::snapshot`], for a transaction that will read only `keys`. If the transaction has no
     /// snapshot yet, takes one as [`Client::fresh_snapshot_of`] does.
     pub async fn snapshot_of(&self, keys: &[KeyRange]) -> Result<Snapshot, Error> {
+        let ticket = self.first_ticket(keys.iter());
+        self.queue_with(ticket).await;
         let cluster = &self.0.client.0;
         self.snapshot_from(|| cluster.fresh_timestamp(cluster.timeout, keys)).await
     }
@@ -517,7 +519,9 @@ impl Txn {
                     *self.0.name.lock() = Some(sealed.name());
                     Ok::<_, Error>(())
                 };
-                self.0.client.commit(&draft, record_name).await?
+                let committed = self.committer().commit(&draft, record_name).await;
+                self.end_turn(committed.as_ref().err(), || draft.to_wire());
+                committed?
             }
         };
         let _ = self.0.committed_at.set(at); // This runs once, because the draft can be taken only once.
@@ -525,6 +529,7 @@ impl Txn {
     }
 
     async fn finish_read_only(&self, draft: &Draft) -> Result<Timestamp, Error> {
+        self.end_turn(None, Default::default);
         if self.0.is_strict.load(Ordering::Relaxed) {
             // Boxed, so that the other transactions don't each carry this large future.
             Box::pin(self.0.client.validate_reads(draft)).await?;
@@ -575,23 +580,5 @@ impl Txn {
             *self.0.restart_cause.lock() = Some(error.clone());
         }
         error
-    }
-}
-
-impl TxnAttempts {
-    fn new(client: &Client) -> TxnAttempts {
-        let backoff = Retry::new(RetryKind::Read, TRIES_WITHIN);
-        TxnAttempts { client: client.clone(), left: TRIES_MAX, backoff }
-    }
-
-    /// Backs off before the next attempt. Returns the error if no attempt remains or a retry cannot help.
-    async fn back_off_or_fail(&mut self, error: Error) -> Result<(), Error> {
-        self.left -= 1;
-        let may_help = matches!(error, Error::Conflict(_) | Error::TooOld(_));
-        if !may_help || self.left == 0 || self.backoff.attempt().is_err() {
-            return Err(error);
-        }
-        self.backoff.back_off(&self.client.0.rng).await;
-        Ok(())
     }
 }

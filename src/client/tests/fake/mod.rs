@@ -342,6 +342,7 @@ impl ClusterState {
             request::Body::Admin(_) | request::Body::Monitor(_) => (0, true),
             request::Body::Digest(digest) => (digest.shard, false),
             request::Body::Fresh(_) => return reply::Body::Fresh(net::ReadTimestampReply { at: self.stamp }),
+            request::Body::Turn(_) => return reply::Body::Turn(net::TurnReply::default()),
             request::Body::Commit(commit) => return reply::Body::Commit(self.commit(commit.clone())),
             request::Body::Outcome(asked) => {
                 return reply::Body::Outcome(self.transaction_status(asked.clone()));
@@ -403,6 +404,7 @@ impl ClusterState {
             request::Body::Digest(_) => reply::Body::Digest(net::DigestReply::default()),
             request::Body::Map(_)
             | request::Body::Fresh(_)
+            | request::Body::Turn(_)
             | request::Body::Commit(_)
             | request::Body::Outcome(_)
             | request::Body::Changes(_)

@@ -7,6 +7,7 @@
 pub mod convert;
 pub mod read;
 pub mod query;
+pub mod turns;
 pub mod write;
 pub mod idempotent;
 pub mod batch;

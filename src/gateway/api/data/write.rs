@@ -11,7 +11,7 @@ use nodenomad_client::data::forward::{Committed, WriteOutcome};
 use nodenomad_client::local_node::CallerWriteId;
 use nodenomad_client::{
     Cause, Client, Error, ErrorOutcome, FoundRow, PrefixDeletion, RangeQuery, ReadOptions,
-    TRANSACTION_KEYS_MAX, TRIES_MAX, Value,
+    TRANSACTION_KEYS_MAX, Value,
 };
 use nodenomad_gateway::RequiredPermission;
 use nodenomad_model::clock::time::Timestamp;
@@ -23,10 +23,8 @@ use nodenomad_model::reason::{ACCEPTED, Reason};
 use nodenomad_model::shard::dedup::WINDOW_MAX;
 use nodenomad_model::shard::txn::span_of;
 use nodenomad_model::wire::{self, ReadSetEntry, read_set_entry};
-use nodenomad_net::backoff::Backoff;
-use tokio::time::{Instant, sleep};
 
-use super::{convert, read};
+use super::{convert, read, turns};
 use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
@@ -217,21 +215,25 @@ pub async fn delete_prefix(call: &Call, prefix: &[u8]) -> Result<PrefixDeletion,
 
 /// Commits a transaction.
 pub async fn txn(call: &Call, request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
+    let mut attempts = turns::attempts(call, &client_for(call, request.id)?, &request)?;
     let mut transaction = convert::transaction(&request)?;
     if [&transaction.conditions, &transaction.then, &transaction.otherwise].iter().all(|list| list.is_empty())
     {
         let ts = if request.at == 0 { read::snapshot(call, &[]).await?.0 } else { request.at };
         return Ok(proto::TxnResponse { done: true, ts, ..Default::default() });
     }
-    let client = client_for(call, request.id)?;
     // A retry only looks the outcome up, which must work after the snapshot has expired.
     transaction.relies_on = read_set(call, &request, !request.id.is_some_and(|id| id.retry)).await?;
-    let (mut backoff, may_retry) = (ConflictRetry::new(call), request.id.is_none() && request.at == 0);
+    let may_retry = request.id.is_none() && request.at == 0;
     let committed = loop {
-        match client.forward_commit(transaction.clone()).await {
-            Err(Error::Conflict(_)) if may_retry && backoff.wait(call).await => {}
-            result => break result.map_err(|error| write_problem(CANNOT_COMMIT, &error, request.id))?,
-        }
+        let result = match attempts.commit(&transaction).await {
+            Ok(committed) => break committed,
+            Err(conflict @ Error::Conflict(_)) if may_retry => attempts.back_off_or_fail(conflict).await,
+            Err(error) => Err(error),
+        };
+        result.map_err(|error| {
+            turns::with_ticket(write_problem(CANNOT_COMMIT, &error, request.id), &attempts, &request)
+        })?;
     };
     let Committed { stamp, otherwise, results } = committed;
     let branch = if otherwise { &request.otherwise } else { &request.then };
@@ -376,32 +378,4 @@ fn write_problem(what: &str, error: &Error, id: Option<proto::WriteId>) -> Probl
     let mut problem = Problem::from_error(what, error);
     problem.conclusive = id.is_some() && error.outcome() == ErrorOutcome::Failed;
     problem
-}
-
-/// Limits and spaces the attempts of a transaction that conflicts.
-pub(super) struct ConflictRetry {
-    attempts: u32,
-    backoff: Backoff,
-    deadline: Instant,
-}
-
-impl ConflictRetry {
-    pub fn new(call: &Call) -> ConflictRetry {
-        ConflictRetry {
-            attempts: 1,
-            backoff: Backoff::from_ms(8, 512),
-            deadline: Instant::now() + call.timeout(),
-        }
-    }
-
-    /// Waits before the next attempt. Returns `false` if no attempt is left.
-    pub async fn wait(&mut self, call: &Call) -> bool {
-        let delay = self.backoff.full_jitter(call.host().rng());
-        self.attempts += 1;
-        let may_retry = self.attempts <= TRIES_MAX && Instant::now() + delay < self.deadline;
-        if may_retry {
-            sleep(delay).await;
-        }
-        may_retry
-    }
 }

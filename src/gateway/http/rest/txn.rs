@@ -1,4 +1,4 @@
-//! `/v1/txn` and `/v1/snapshot`: transactions, which keep no state on the server between requests.
+//! `/v1/txn` and `/v1/snapshot`: transactions. Except for a turn, they keep no state on the server between requests.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -7,12 +7,12 @@ use std::num::NonZeroU64;
 use axum::extract::Request;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 use super::headers::IDEMPOTENCY_KEY;
 use super::kv::Increment;
 use super::row::{Row, key_range};
-use nodenomad_api::data::{idempotent, read, write};
+use nodenomad_api::data::{idempotent, read, turns, write};
 use nodenomad_api::extract::{NoParameters, parse_json, read_body};
 use nodenomad_api::json::{Base64, Object, Text, either, integer, object, required};
 use nodenomad_api::proto::{self, condition::Test, operation::Kind, read::What};
@@ -41,6 +41,8 @@ pub struct Transaction {
     /// What the client read at `at`, including keys that did not exist.
     #[serde(default, deserialize_with = "bounded")]
     reads: Vec<Read>,
+    /// The ticket with which the snapshot was taken. The request ends that turn, even if it has no operations.
+    ticket: Option<Base64>,
 }
 
 /// A key, and one test: `exists`, `value`, `value_b64` or `ts`.
@@ -141,6 +143,15 @@ struct OperationResult {
     value_text: Option<String>,
 }
 
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct SnapshotParameters {
+    /// The `ticket` of a conflict. The request then waits for the transaction's turn, during which other writes of the keys
+    /// that it has read wait. A turn lasts less than 2 s.
+    ticket: Option<Base64>,
+}
+
 #[derive(Serialize, ToSchema)]
 pub struct Snapshot {
     at: Ts,
@@ -188,9 +199,16 @@ pub async fn txn(
 /// consistent state of all keys, for as long as the history is retained.
 #[utoipa::path(
     get, path = "/v1/snapshot", tag = "Transactions", operation_id = "take_snapshot",
+    params(SnapshotParameters),
     responses((status = 200, description = "The timestamp.", body = Snapshot)),
 )]
-pub async fn snapshot(call: Call, _: Query<NoParameters>) -> Result<Json<Snapshot>, Problem> {
+pub async fn snapshot(
+    call: Call,
+    Query(parameters): Query<SnapshotParameters>,
+) -> Result<Json<Snapshot>, Problem> {
+    if let Some(Base64(ticket)) = parameters.ticket {
+        turns::wait(&call, ticket).await?;
+    }
     Ok(Json(Snapshot { at: Ts(read::snapshot(&call, &[]).await?.0) }))
 }
 
@@ -203,6 +221,7 @@ impl Transaction {
             at: self.at.map_or(0, |at| at.0),
             reads: self.reads.into_iter().map(Read::into_proto).collect::<Result<_, _>>()?,
             id: None,
+            ticket: self.ticket.map(|ticket| ticket.0).unwrap_or_default(),
         })
     }
 }

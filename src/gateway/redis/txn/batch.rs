@@ -12,6 +12,7 @@ use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
 use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::wire::Owner;
 use nodenomad_net::rng::Rng;
 
@@ -72,10 +73,15 @@ pub enum JobKind {
 }
 
 impl Executed {
-    /// Records that the transaction has not committed.
-    pub fn record_failure(&self, history: &QueueHistory) {
+    /// Records that the transaction of `jobs` has not committed.
+    pub fn record_failure(&self, jobs: &[Job], history: &QueueHistory) {
         if self.is_speculative {
             history.record_failure();
+        } else if let Some(ticket) = self.txn.next_ticket()
+            && let Some(key) = declared_keys(jobs).next()
+        {
+            // A script may not name the key on which it has conflicted.
+            self.txn.client().remember_ticket(&key, ticket);
         }
     }
 }
@@ -180,18 +186,27 @@ impl BatchRunner {
             Err(error) if executed.is_speculative && may_be_due_to_speculation(&error) => {
                 history.record_failure()
             }
-            Err(error) => return Err(error),
+            Err(error) => {
+                executed.record_failure(jobs, history);
+                return Err(error);
+            }
         }
         drop(executed);
         let plan = BatchPlan { speculates: false, ..history.plan() };
         let executed = self.execute(jobs, client_for(jobs).begin(), Some(&plan)).await?;
-        executed.txn.commit().await?;
+        executed.txn.commit().await.inspect_err(|_| executed.record_failure(jobs, history))?;
         Ok(self.after_commit(executed, Some(history)).await)
     }
 
     /// Executes the next batch of a queue, without committing it.
     pub(super) async fn prepare(&self, jobs: &[Job], history: &QueueHistory) -> Result<Executed, Error> {
         let (client, mut plan) = (client_for(jobs), history.plan());
+        // The whole batch takes one turn. Jobs that queued one by one would abort each other's batches.
+        let ticket = client.recent_ticket(declared_keys(jobs), usize::MAX);
+        if let Some(ticket) = ticket {
+            plan.speculates = false;
+            return self.execute(jobs, client.begin_in_turn(ticket).await, Some(&plan)).await;
+        }
         if plan.speculates {
             match self.execute(jobs, client.resume(Draft::at(plan.base.at)), Some(&plan)).await {
                 Ok(executed) if executed.report.rows.is_some() => return Ok(executed),
@@ -311,6 +326,10 @@ async fn prefetch(jobs: &[Job], keyspace: &mut Keyspace, plan: Option<&BatchPlan
         }
     }
     Ok(())
+}
+
+fn declared_keys(jobs: &[Job]) -> impl Iterator<Item = Key> {
+    jobs.iter().flat_map(|job| job.keys().filter_map(move |name| job.database.key(name).ok()))
 }
 
 fn point_commands(jobs: &[Job]) -> Vec<&[Bytes]> {

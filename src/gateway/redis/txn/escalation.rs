@@ -9,7 +9,8 @@
 //!
 //! The job's queue can belong to another shard, or be on a follower if the job cannot be forwarded. Among several
 //! redirects, that of the job with the most conflicts wins. Redirects are advisory and expire, so they need no recovery.
-//! They do not affect the writes of other protocols.
+//! They do not affect the writes of other protocols. Against those, a batch on a contended key takes a turn
+//! ([`nodenomad_model::requests::turns`]), which is too short for a long script.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -18,7 +18,7 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - Other Redis clients do not starve a job: guarded by
+//! - Other clients do not starve a job: guarded by `cluster::turns::a_redis_script_commits_beside_native_writers`,
 //!   `cluster::redis_forwarding::long_scripts_finish_beside_other_writers`,
 //!   `cluster::redis_order::plain_writes_do_not_starve_a_transaction_on_their_key`.
 //! - A running batch delays only related jobs: guarded by

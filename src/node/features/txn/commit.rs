@@ -54,6 +54,8 @@ struct Commit {
     identity: Identity,
     primary: Key,
     deadline: Instant,
+    /// The ID of the transaction's turn, or 0.
+    turn: u64,
     /// Whether the transaction has conditions, and therefore two branches.
     has_branches: bool,
     /// Whether a condition was found to be false before any lock was taken, which selects the `otherwise`
@@ -64,7 +66,7 @@ struct Commit {
 impl TxnCoordinator {
     /// Commits a transaction, or returns why it was not committed. For a retried request, returns the outcome
     /// of the original attempt.
-    pub async fn commit(&self, request: CommitRequest) -> Result<Outcome, CommitError> {
+    pub async fn commit(&self, request: CommitRequest, turn: u64) -> Result<Outcome, CommitError> {
         let (identity, mut txn) =
             (request.identity.unwrap_or_default(), request.transaction.unwrap_or_default());
         if planted(Bug::ThereIsUnchanged) {
@@ -85,6 +87,7 @@ impl TxnCoordinator {
             identity,
             primary,
             deadline: Instant::now() + COMMIT_TIMEOUT,
+            turn: if turn != 0 && self.has_turns() { turn } else { 0 },
             has_branches: !txn.conditions.is_empty(),
             otherwise: false,
         };
@@ -269,7 +272,7 @@ impl Commit {
         let prepare = step::Kind::Prepare(wire::Prepare { part, home: primary });
         let step = Step { identity: Some(self.identity), kind: Some(prepare) };
         let _sent = self.coordinator.traces.track_step(self.id(), key);
-        self.coordinator.step(key, step, self.deadline).await
+        self.coordinator.step_in_turn(key, step, self.turn, self.deadline).await
     }
 
     async fn decide(
@@ -282,7 +285,7 @@ impl Commit {
         let decide = wire::Decide { part: Some(part), home: primary, above, ends_at_ms, others, otherwise };
         let step = Step { identity: Some(self.identity), kind: Some(step::Kind::Decide(decide)) };
         let _sent = self.coordinator.traces.track_step(self.id(), &self.primary);
-        self.coordinator.step(&self.primary, step, self.deadline).await
+        self.coordinator.step_in_turn(&self.primary, step, self.turn, self.deadline).await
     }
 
     /// Permanently aborts the transaction unless it is already decided, and returns its outcome.

@@ -278,6 +278,7 @@ impl TxnCoordinator {
         let sweep = async {
             loop {
                 sleep(SWEEP_INTERVAL).await;
+                self.turns.sweep();
                 for replica in self.deps.shards.all().iter() {
                     if replica.store.may_have_transactions() && replica.group.leadership().here {
                         self.sweep_shard(replica).await;

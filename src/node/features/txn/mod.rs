@@ -5,7 +5,7 @@
 //! leader of that shard (`route`). A request that encounters a lock looks up the status of the lock's
 //! transaction, and leaders periodically resolve old locks (`lock_resolver`). Leaders also keep readers from
 //! starving writers (`waiting_writers`). `validation` checks the read set of a strict read-only transaction.
-//! `trace` explains the state of a transaction to operators.
+//! `turns` lets a transaction that has conflicted run undisturbed. `trace` explains the state of a transaction to operators.
 //! [`nodenomad_model::shard::txn`] describes the steps and why the protocol is safe under every crash.
 //!
 //! ## Invariants and what guards each
@@ -28,7 +28,9 @@ mod parts;
 mod route;
 mod heartbeat;
 mod waiting_writers;
+mod turn_table;
 mod lock_resolver;
+mod turns;
 mod time;
 mod error;
 mod fence;
@@ -41,6 +43,7 @@ pub use commit::{COMMIT_TIMEOUT, IN_PROGRESS_MAX_KIB};
 pub use error::CommitError;
 pub use fence::OUTDATED_RULES;
 pub use indexing::INDEX_CHANGES_MAX;
+pub use turn_table::NODE_TURNS_MAX;
 pub use waiting_writers::WriterWaitGuard;
 
 use std::sync::Arc;
@@ -79,6 +82,7 @@ use heartbeat::Heartbeats;
 use lock_resolver::LockStatus;
 use route::RouteError;
 use trace::TxnTraces;
+use turn_table::TurnTable;
 use waiting_writers::{WaitingWriters, written_keys};
 
 /// Timeout for looking up the outcome of a transaction.
@@ -107,6 +111,7 @@ pub struct TxnCoordinator {
     deps: Arc<TransactionDeps>,
     timestamps: time::TimestampBatcher,
     waiting_writers: WaitingWriters,
+    turns: TurnTable,
     traces: TxnTraces,
     heartbeats: Heartbeats,
     /// Memory budget for the transactions in progress, with one permit per KiB.
@@ -131,6 +136,7 @@ impl TxnCoordinator {
             deps: Arc::new(deps),
             timestamps,
             waiting_writers,
+            turns: TurnTable::new(),
             traces,
             heartbeats,
             memory_budget,
@@ -162,7 +168,14 @@ impl TxnCoordinator {
     async fn try_execute(&self, request: StepRequest) -> Result<step_reply::Body, StepError> {
         match request.body {
             Some(step_request::Body::Fate(query)) => self.handle_status(ShardId(request.shard), query).await,
-            Some(step_request::Body::Step(step)) => self.execute_step(ShardId(request.shard), step).await,
+            Some(step_request::Body::Step(step)) => self.execute_step(ShardId(request.shard), step, 0).await,
+            Some(step_request::Body::StepInTurn(it)) => {
+                Box::pin(self.execute_step(ShardId(request.shard), it.step.unwrap_or_default(), it.turn))
+                    .await
+            }
+            Some(step_request::Body::Turn(step)) => {
+                Box::pin(self.handle_turn(ShardId(request.shard), step)).await.map(step_reply::Body::Turn)
+            }
             Some(step_request::Body::Get(get)) => self.handle_get(ShardId(request.shard), get).await,
             Some(step_request::Body::LeaderTime(span)) => {
                 self.handle_leader_time(ShardId(request.shard), span).await
@@ -295,6 +308,7 @@ impl TxnCoordinator {
         &self,
         shard: ShardId,
         step: nodenomad_model::wire::Step,
+        turn: u64,
     ) -> Result<step_reply::Body, StepError> {
         let replica = self.replica(shard)?;
         if let (None, Some(step::Kind::Prepare(prepare))) = (&step.identity, &step.kind) {
@@ -308,13 +322,26 @@ impl TxnCoordinator {
             replica.check_growing().map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
             self.deps.disk_space.check().map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
         }
-        if let Some(conflict) = self.waiting_writers.reject_reader(&step) {
+        // The waiting writer may be waiting for this turn.
+        if let Some(conflict) = self.waiting_writers.reject_reader(&step).filter(|_| turn == 0) {
             return Ok(step_reply::Body::Outcome(conflict));
         }
-        let _wait_guard = self.resolve_conflicts(&replica, &step).await;
+        let mut place = self.pass_turns(&replica, &step, turn).await;
+        let _wait_guard = if place.is_ok() { self.resolve_conflicts(&replica, &step).await } else { None };
+        if matches!(place, Ok(None)) {
+            // A turn may have been granted during the wait for locks.
+            place = self.pass_turns(&replica, &step, turn).await;
+        }
+        if let Err(key) = &place {
+            return Box::pin(Self::yield_to_turn(&replica, step, key)).await.map(step_reply::Body::Outcome);
+        }
+        let ends_turn = turn != 0 && matches!(step.kind, Some(step::Kind::Decide(_)));
         let id = step.identity.as_ref().map(TxnId::of).unwrap_or_default();
         let written = written_keys(&step);
         let outcome = replica.step(step).await?;
+        if ends_turn {
+            self.turns.release(shard, turn);
+        }
         self.waiting_writers.record_outcome(id, &written, &outcome, |key, by| {
             replica.store.with_full_state(|state| {
                 let part = state.txns.part(by).filter(|_| state.txns.holder(key).is_none())?;

@@ -13,7 +13,8 @@ use nodenomad_net::backoff::Backoff;
 use nodenomad_net::kind;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{
-    OutcomeReply, PeerFailureCode, StepReply, StepRequest, TxnStatusRequest, step_reply, step_request,
+    OutcomeReply, PeerFailureCode, StepInTurn, StepReply, StepRequest, TxnStatusRequest, step_reply,
+    step_request,
 };
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,7 +43,22 @@ pub enum RouteError {
 impl TxnCoordinator {
     /// Executes a step on the leader of the shard that holds `key`.
     pub(super) async fn step(&self, key: &Key, step: Step, deadline: Instant) -> Result<Outcome, RouteError> {
-        match self.send_to_leader(key, step_request::Body::Step(step), deadline).await? {
+        self.step_in_turn(key, step, 0, deadline).await
+    }
+
+    /// Like [`TxnCoordinator::step`], for a transaction that has the turn with this ID, or none if that is 0.
+    pub(super) async fn step_in_turn(
+        &self,
+        key: &Key,
+        step: Step,
+        turn: u64,
+        deadline: Instant,
+    ) -> Result<Outcome, RouteError> {
+        let body = match turn {
+            0 => step_request::Body::Step(step),
+            _ => step_request::Body::StepInTurn(StepInTurn { step: Some(step), turn }),
+        };
+        match self.send_to_leader(key, body, deadline).await? {
             step_reply::Body::Outcome(outcome) => Ok(outcome),
             other => {
                 Err(RouteError::Unknown(format!("unexpected response to a transaction step: {other:?}")))

@@ -100,7 +100,9 @@ impl TxnTraces {
                     } else {
                         AbortCause::AbortChanged
                     };
-                    TraceAbort { key: conflict.key.clone(), by: conflict.with, ..abort_with_cause(cause) }
+                    // The holder of a turn has no ID.
+                    let by = conflict.with.filter(|id| *id != TxnId::default().to_wire());
+                    TraceAbort { key: conflict.key.clone(), by, ..abort_with_cause(cause) }
                 }
                 Some(outcome::Kind::ConditionFailed(_) | outcome::Kind::BoundExceeded(_)) => {
                     abort_with_cause(AbortCause::AbortCondition)

@@ -196,7 +196,7 @@ fn describe_request(req: &request::Body) -> String {
         Body::Outbox(_) => "use the outbox",
         Body::Memory(_) => "read or write keys",
         Body::Tier(_) => "change the storage tier of a shard",
-        Body::Commit(_) => "read and write keys in a transaction",
+        Body::Commit(_) | Body::Turn(_) => "read and write keys in a transaction",
         Body::Map(_)
         | Body::Status(_)
         | Body::Digest(_)

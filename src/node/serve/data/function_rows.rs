@@ -80,6 +80,7 @@ impl NodeRequestHandler {
         id: u64,
         deadline: Instant,
         request: CommitRequest,
+        turn: u64,
     ) -> BoxFuture<'_, HandlerResult> {
         let is_member = matches!(from.peer(), Peer::Node(_));
         if !is_member
@@ -89,12 +90,12 @@ impl NodeRequestHandler {
         }
         let mut operations = request.transaction.iter().flat_map(|txn| txn.then.iter().chain(&txn.otherwise));
         if is_member || !operations.any(|it| is_function_row(&it.key)) {
-            return Box::pin(self.commit(request, deadline));
+            return Box::pin(self.commit(request, turn, deadline));
         }
         let what = "restore the Redis function libraries".to_owned();
         let entry = self.audit.begin_request(AuditCaller::from_connection(from), what, id);
         Box::pin(async move {
-            let result = self.commit(request, deadline).await;
+            let result = self.commit(request, turn, deadline).await;
             entry.finish(&match &result {
                 Ok(reply::Body::Commit(done)) if matches!(done.kind, Some(outcome::Kind::Applied(_))) => {
                     AuditOutcome::Done

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nodenomad_model::clock::time::Timestamp;
-use nodenomad_model::data::key::Key;
+use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::requests::turns::{TICKET_MAX_BYTES, Turn};
 use nodenomad_model::shard::evaluate::{LockHolder, check_operations};
 use nodenomad_model::shard::layers;
 use nodenomad_model::shard::txn::{ABSENT_KEYS_MAX, BYTES_MAX, KEYS_MAX, TxnId, range_of};
@@ -18,8 +19,8 @@ use nodenomad_model::wire::{
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::rpc::FRAME_MAX_BYTES;
 use nodenomad_net::wire::{
-    CommitRequest, Failure, FailureCode, OutcomeRequest, ReadTimestampReply, ReadTimestampRequest,
-    TxnStatusRequest, reply,
+    CommitRequest, Failure, FailureCode, OutcomeRequest, ReadTimestampReply, ReadTimestampRequest, TurnReply,
+    TurnRequest, TxnStatusRequest, reply,
 };
 use nodenomad_replication::replica::{ReadError, ReadRequest, Replica, WriteError};
 use prost::Message;
@@ -63,7 +64,12 @@ impl NodeRequestHandler {
         Ok(reply::Body::Fresh(ReadTimestampReply { at: at.0 }))
     }
 
-    pub(crate) async fn commit(&self, mut request: CommitRequest, deadline: Instant) -> HandlerResult {
+    pub(crate) async fn commit(
+        &self,
+        mut request: CommitRequest,
+        turn: u64,
+        deadline: Instant,
+    ) -> HandlerResult {
         let txn = request.transaction.as_mut();
         let txn = txn.ok_or_else(|| invalid("the commit request has no transaction"))?;
         let has_operations = !(txn.conditions.is_empty() && txn.then.is_empty() && txn.otherwise.is_empty());
@@ -87,12 +93,41 @@ impl NodeRequestHandler {
         if keys > 0 {
             self.throttle(keys, txn.encoded_len(), deadline).await?;
         }
-        let outcome = self.transactions.commit(request).await;
+        let outcome = self.transactions.commit(request, turn).await;
         let outcome = outcome.map_err(commit_failure)?;
         if fault(Point::LostAnswer) {
             return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
         }
         Ok(reply::Body::Commit(outcome))
+    }
+
+    /// Takes or releases a turn for `user`.
+    pub(crate) async fn turn(&self, request: TurnRequest, user: u64) -> HandlerResult {
+        let ticket = request.ticket.filter(|it| it.id != 0 && it.encoded_len() <= TICKET_MAX_BYTES);
+        let ticket = ticket.ok_or_else(|| invalid("the ticket of the turn has no ID, or is too large"))?;
+        let mut ranges = Vec::new();
+        for entry in ticket.keys {
+            let range = match entry.what.ok_or_else(|| invalid("an entry of the ticket is empty"))? {
+                read_set_entry::What::Key(key) => KeyRange::of(&Key::from_internal(key).map_err(invalid)?),
+                read_set_entry::What::Span(span) => range_of(span).map_err(invalid)?,
+            };
+            check_writable_key(range.start.as_bytes())?;
+            // As in a permission, an unbounded range does not include hidden keys.
+            ranges.push(range.without_hidden());
+        }
+        let turn = Turn {
+            id: ticket.id,
+            client: ticket.client,
+            user,
+            first_run: Timestamp(ticket.first_run),
+            ranges,
+        };
+        if request.release {
+            self.transactions.release_turn(&turn).await;
+            return Ok(reply::Body::Turn(TurnReply::default()));
+        }
+        let limit = Duration::from_millis(ticket.limit_ms.into());
+        Ok(reply::Body::Turn(self.transactions.take_turn(turn, limit).await))
     }
 
     /// Serves the commit of a strict read-only transaction.
@@ -207,6 +242,7 @@ impl NodeRequestHandler {
             if !self.transactions.wait_for_lock(replica, &holder, LOCK_WAIT_TIMEOUT).await {
                 break;
             }
+            let _place = self.transactions.wait_for_turns(replica.shard, &write.operations).await;
             let outcome = replica.write(write.clone()).await?;
             match outcome.kind {
                 Some(outcome::Kind::Locked(again)) => locked = *again,

@@ -58,10 +58,16 @@ impl NodeRequestHandler {
                 "the write is for another epoch of the shard",
             ));
         }
+        let place = match self.transactions.meets_turn(&replica, &write.operations) {
+            true => Box::pin(self.transactions.wait_for_turns(replica.shard, &write.operations)).await,
+            false => None,
+        };
         // Keep a copy for a retry only if the shard has locks now. Otherwise the write is very unlikely to
         // meet a lock.
         let retry_copy = replica.store.has_locks().then(|| write.clone());
-        let outcome = match replica.write(write).await {
+        let outcome = replica.write(write).await;
+        drop(place);
+        let outcome = match outcome {
             Ok(Outcome { kind: Some(outcome::Kind::Locked(locked)), .. }) => {
                 Box::pin(self.write_after_locks(&replica, retry_copy, *locked)).await
             }

@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use nodenomad_client::Error;
+use nodenomad_client::{Error, TxnAttempts};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::wire::{self, operation::Change};
@@ -24,7 +24,7 @@ use prost::Message;
 use super::{RECORD_TTL, Record, check_key_length, find_record};
 use crate::call::Call;
 use crate::data::read;
-use crate::data::write::{ConflictRetry, key_dependency};
+use crate::data::write::key_dependency;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
 
@@ -82,7 +82,7 @@ impl UpdateIdentity {
         let created_at_ms = call.host().user_created_at_ms(call.caller());
         let client = call.client_for_update();
         let ranges = [KeyRange::of(key), KeyRange::of(&self.record_key)];
-        let mut backoff = ConflictRetry::new(call);
+        let mut attempts = TxnAttempts::within(&client, call.timeout());
         let mut last_conflict = None;
         loop {
             let at = read::snapshot(call, &ranges).await?;
@@ -99,10 +99,10 @@ impl UpdateIdentity {
             let (mut transaction, result) = prepared.or_problem(CANNOT_UPDATE)?;
             transaction.relies_on.push(key_dependency(&self.record_key, None));
             transaction.then.push(self.record_of(result.clone(), created_at_ms));
-            match client.forward_commit(transaction).await {
+            match attempts.commit(&transaction).await {
                 Ok(committed) => return Ok(AcceptResult { stamp: committed.stamp.0, ..result }),
                 Err(conflict @ Error::Conflict(_)) => {
-                    last_conflict = (!backoff.wait(call).await).then_some(conflict);
+                    last_conflict = attempts.back_off_or_fail(conflict).await.err();
                 }
                 Err(error) => return Err(error).or_problem(CANNOT_UPDATE),
             }

@@ -31,7 +31,8 @@ use nodenomad_model::wire::{self, operation::Change};
 use nodenomad_net::wire::FailureCode;
 use prost::Message;
 
-use super::write::{CANNOT_COMMIT, ConflictRetry, Written, key_dependency, read_set};
+use super::turns;
+use super::write::{CANNOT_COMMIT, Written, key_dependency, read_set};
 use super::{convert, read};
 use crate::call::Call;
 use crate::json::memory_for;
@@ -111,11 +112,12 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
         .map_err(|refusal| Problem::new(Code::Forbidden, CANNOT_COMMIT).because(refusal.message))?;
     let user_created_at_ms = call.host().user_created_at_ms(call.caller());
     let record_key = Key::idempotency(call.caller().name().unwrap_or_default(), blake3::hash(key).as_bytes());
-    let request_hash = blake3::hash(&request.encode_to_vec()).as_bytes().to_vec();
+    let repeatable = proto::TxnRequest { ticket: Default::default(), ..request.clone() };
+    let request_hash = blake3::hash(&repeatable.encode_to_vec()).as_bytes().to_vec();
     let client = client_for(call, &request);
     let keys = keys_to_read(&request)?;
     let ranges: Vec<KeyRange> = keys.iter().chain([&record_key]).map(KeyRange::of).collect();
-    let (mut backoff, mut last_conflict) = (ConflictRetry::new(call), None);
+    let (mut attempts, mut last_conflict) = (turns::attempts(call, &client, &request)?, None);
     loop {
         let now = read::snapshot(call, &ranges).await?;
         let found = find_record(&client, &record_key, now, &request_hash, user_created_at_ms).await?;
@@ -124,7 +126,11 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
         }
         // A duplicate may have caused the conflict, so the record is checked once more before it is reported.
         if let Some(conflict) = last_conflict {
-            return Err(conflict).or_problem(CANNOT_COMMIT);
+            return Err(turns::with_ticket(
+                Problem::from_error(CANNOT_COMMIT, &conflict),
+                &attempts,
+                &request,
+            ));
         }
         let at = if request.at == 0 { now } else { Timestamp(request.at) };
         let mut relies_on = read_set(call, &request, true).await?;
@@ -149,15 +155,15 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
         );
         relies_on.push(key_dependency(&record_key, None));
         let attempt = wire::Transaction { snapshot: at.0, relies_on, then, ..Default::default() };
-        let committed = match client.forward_commit(attempt).await {
+        let committed = match attempts.commit(&attempt).await {
             Ok(committed) => Ok((record, committed.stamp)),
             Err(error) => Box::pin(record_refusal(&client, &record_key, now, record, error)).await,
         };
         match committed {
             Ok((record, committed_at)) => return record.into_response(committed_at),
+            Err(conflict @ Error::Conflict(_)) if request.at != 0 => last_conflict = Some(conflict),
             Err(conflict @ Error::Conflict(_)) => {
-                let may_retry = backoff.wait(call).await && request.at == 0;
-                last_conflict = (!may_retry).then_some(conflict);
+                last_conflict = attempts.back_off_or_fail(conflict).await.err()
             }
             Err(error) => return Err(error).or_problem(CANNOT_COMMIT),
         }

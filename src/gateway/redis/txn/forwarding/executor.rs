@@ -232,7 +232,7 @@ impl Executor {
                 Ok(Err(_)) | Err(_) => Err(Error::Conflict(Cause::Aborted)),
             };
             self.announce(participants, finalized, &committed_at);
-            committed_at.inspect_err(|_| executed.record_failure(history))?;
+            committed_at.inspect_err(|_| executed.record_failure(&jobs, history))?;
         }
         Ok(runner.after_commit(executed, Some(history)).await.split_off(jobs.len() - own.len()))
     }

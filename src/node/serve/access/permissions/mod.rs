@@ -35,8 +35,8 @@ use nodenomad_model::wire::{
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AdminRequest, AuthorityRequestKind, BackupRunReport, ClassChange, Failure, FailureCode, OutboxRequest,
-    PasswordSet, Secret, ViewRequest, access_request, admin_request, backup_request, debug_request, request,
-    schema_request, view_request,
+    PasswordSet, Secret, TurnTicket, ViewRequest, access_request, admin_request, backup_request,
+    debug_request, request, schema_request, view_request,
 };
 use nodenomad_schema::index;
 
@@ -289,6 +289,7 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
         Body::Commit(commit) => {
             commit.transaction.as_ref().map_or(Ok(()), |txn| transaction_permissions(txn, check))
         }
+        Body::Turn(req) => req.ticket.as_ref().map_or(Ok(()), |ticket| turn_permissions(ticket, check)),
         Body::Outbox(req) => outbox_permissions(req, check),
         Body::Outcome(req) if req.why => check(RequiredPermission::Cluster(Verb::Monitor)),
         Body::Fresh(req) => {
@@ -531,6 +532,14 @@ fn transaction_permissions(txn: &Transaction, check: &mut PermissionCheck<'_>) -
         }
     }
     operation_permissions([&txn.conditions, &txn.then, &txn.otherwise].into_iter().flatten(), check)
+}
+
+/// A turn delays writers, so it needs the permissions of a transaction that writes and could lock the same keys.
+fn turn_permissions(ticket: &TurnTicket, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {
+    check(RequiredPermission::Key(Verb::Write, &ticket.written))?;
+    let written = Some(read_set_entry::What::Key(ticket.written.clone()));
+    let relies_on = ticket.keys.iter().filter(|entry| entry.what != written).cloned().collect();
+    transaction_permissions(&Transaction { relies_on, ..Transaction::default() }, check)
 }
 
 fn operation_permissions<'a>(

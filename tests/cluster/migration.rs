@@ -136,6 +136,37 @@ impl Migrator {
     }
 }
 
+#[test]
+fn a_leaving_replica_compacts_only_to_avoid_throttling() {
+    for_seeds("a_leaving_replica_compacts_only_to_avoid_throttling", [1], |world| async move {
+        let client = world.start_cluster(4).await;
+        let migrator = Migrator::new(&world).await;
+        world.configure(&client, "undo_window_ms", "600000").await;
+        let holder = |holds: bool| (0..4).find(|n| world.replica(*n, ShardId(1)).is_some() == holds).unwrap();
+        let (from, to) = (holder(true), holder(false));
+        let [source_node, target_node] = [from, to].map(|n| world.machine(n).node().member.node.0);
+        migrator
+            .start_specific(&MigrationStatus { shard: 1, source_node, target_node, ..Default::default() })
+            .await;
+        migrator.wait_for_voters(1, target_node, source_node).await;
+        let source = world.replica(from, ShardId(1)).unwrap();
+        let mut depths = Vec::new();
+        for _ in 0..12 {
+            client.put(b"a/key", "value").await.unwrap();
+            world
+                .until("the source has the write", MIGRATION_LIMIT, || async {
+                    source.store.memtable_rows() > 0
+                })
+                .await;
+            source.flush().await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            depths.push(source.store.stats().runs.depth);
+        }
+        // The simulated policy allows at most six runs.
+        assert_eq!(depths.iter().max(), Some(&7), "{depths:?}");
+    });
+}
+
 /// Without faults, writers are served throughout and receive no error.
 #[test]
 fn migrations_under_load_cause_no_client_errors() {

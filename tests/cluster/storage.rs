@@ -74,6 +74,29 @@ fn stacks_stay_shallow_under_writes() {
     });
 }
 
+#[test]
+fn a_saturated_node_keeps_up_with_its_shares_and_reports_them() {
+    for_seeds("a_saturated_node_keeps_up_with_its_shares_and_reports_them", [1], |world| async move {
+        world.set_processor_capacity(0.2);
+        let client = world.start_single_node().await;
+        for _ in 0..600 {
+            let key = format!("a/{}", world.rng.between(0, 50));
+            client.put(key.as_bytes(), incompressible(&world.rng, 4000)).await.unwrap();
+            assert!(depth(&world) < 12, "writes are throttled from 12 runs");
+            sleep(Duration::from_millis(10)).await;
+        }
+        let node = world.machine(0).node();
+        let text = node.metrics.text();
+        let seconds = |class: &str| -> f64 {
+            let series = format!("nodenomad_background_cpu_seconds_total{{class=\"{class}\"}} ");
+            text.lines().find_map(|line| line.strip_prefix(&series)).expect(class).parse().unwrap()
+        };
+        assert_eq!(["flush", "compaction", "copy"].map(|class| seconds(class) > 0.0), [true, true, false]);
+        let reported = node.requests.reports.own_evidence().processors.unwrap();
+        assert!(reported.flush > 0.0 && reported.compaction > 0.0 && reported.copy == 0.0, "{reported:?}");
+    });
+}
+
 /// The simulated log has small segments, and thus a lower limit for an entry than the proposer's own.
 #[test]
 fn concurrent_writes_are_divided_into_entries_that_fit_the_log() {

@@ -24,7 +24,7 @@ use super::keys::{self, KeyAction};
 use super::tabs::Screen;
 use super::theme::TerminalCapabilities;
 use nodenomad_client::StatusDetails;
-use nodenomad_net::wire::{MapReply, MonitorReply, ReplicaStatus};
+use nodenomad_net::wire::{MapReply, MonitorReply, NodeEvidence, ProcessorUse, ReplicaStatus};
 use nodenomad_view::jobs::JobView;
 
 const SIZES: [(u16, u16); 6] = [(160, 50), (100, 30), (80, 24), (60, 15), (20, 3), (1, 1)];
@@ -129,6 +129,20 @@ fn standard_frames(cluster: (MapReply, MonitorReply), keys: &str) -> [String; 2]
     deliver(&mut app, cluster, Instant::now());
     press(&mut app, keys);
     STANDARD_SIZES.map(|size| frame(&app, size))
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_show_background_work_as_shares_of_their_quota() {
+    let (map, response) = fixtures::healthy(4, 1);
+    let used =
+        ProcessorUse { capacity: 0.2, flush: 0.01, compaction: 0.024, copy: 0.066, ..Default::default() };
+    let evidence = vec![NodeEvidence { node: 1, processors: Some(used), ..NodeEvidence::default() }];
+    let sample = Sample::new(Arc::new(map), response, StatusDetails { evidence, ..StatusDetails::default() });
+    let mut app = app(false);
+    app.update(Event::Response(Box::new(sample)), Instant::now());
+    press(&mut app, "5");
+    let text = frame(&app, (120, 30)).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(text.contains("FLUSH COMPACT COPY MAINT") && text.contains(" 5% 12% 33% 0% n2"), "{text}");
 }
 
 #[tokio::test(start_paused = true)]

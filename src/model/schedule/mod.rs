@@ -7,10 +7,12 @@
 //! | leaders | [`leadership`], [`fitness`] and [`workload`] |
 //! | splits and merges | [`sizing`]; [`shard_size`] and [`log_retention`] have the limits of large shards |
 //! | the tier of idle shards | [`tiering`] |
+//! | whether a node has failed | [`silence`] |
 //! | which nodes can join or leave | [`formation`] and [`membership`] |
 //! | the CPU time of a node's background work | [`background`] |
 
 pub mod background;
+pub mod silence;
 pub mod ring;
 pub mod assign;
 pub mod voters;

@@ -23,7 +23,8 @@ use super::state::ReplicaState;
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::metadata::config::Settings;
 use crate::schedule::fitness::LAG_MAX;
-use crate::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use crate::schedule::placement::Liveness;
+use crate::schedule::silence::Silence;
 
 /// With fewer voters, a shard loses its quorum with any of them, so waiting does not help.
 const REDUNDANT_VOTERS_MIN: usize = 3;
@@ -136,7 +137,7 @@ pub fn check_signaled(mut snapshot: Snapshot, own: NodeId) -> Vec<BlockingShard>
 /// signaled node waits, because that wait can end before `silent_after_ms`.
 pub fn expedite_repairs(liveness: &mut Liveness, settings: &Settings) {
     for silent_ms in liveness.silence_ms.values_mut() {
-        if *silent_ms > TARGET_SILENT_MAX_MS {
+        if Silence::of(*silent_ms) == Silence::Unreachable {
             *silent_ms = settings.silent_after_ms.saturating_add(1).max(*silent_ms);
         }
     }

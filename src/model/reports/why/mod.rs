@@ -19,8 +19,9 @@ use crate::jobs::job::migration::Stage;
 use crate::metadata::config::Settings;
 use crate::metadata::map::{NodeState, Replica, Role, Shard, ShardMap};
 use crate::schedule::balance::{self, Inputs, Note};
-use crate::schedule::placement::{self, Liveness, Policy, TARGET_SILENT_MAX_MS, plan};
+use crate::schedule::placement::{self, Liveness, Policy, plan};
 use crate::schedule::ring::Ring;
+use crate::schedule::silence::Silence;
 use crate::wire::{Direction, JobPhase, JobRecord, MergeJob, Migration};
 use crate::wording::counted;
 
@@ -29,10 +30,6 @@ const NAMED_MAX: usize = 8;
 
 const REBALANCING_DISABLED: &str =
     "it is not being rebalanced, because `rebalance` is 0: nomad config set rebalance 1";
-
-/// A node that has not responded for more than this many milliseconds may be serving shards without the meta
-/// leader's knowledge.
-const UNREACHABLE_AFTER_MS: u64 = 2_000;
 
 /// A clock offset above this many milliseconds is reported.
 const CLOCK_SKEW_WARN_MS: u64 = CLOCK_BOUND_MS / 2;
@@ -103,7 +100,7 @@ impl ClusterFacts<'_> {
     /// Explains what it means that a shard has no known leader.
     fn describe_missing_leader(&self, shard: &Shard) -> String {
         let voters: Vec<NodeId> = shard.voters().map(|replica| replica.node).collect();
-        let silent = |node: &NodeId| self.liveness.silent_ms(*node) > UNREACHABLE_AFTER_MS;
+        let silent = |node: &NodeId| self.liveness.silence(*node) >= Silence::Late;
         let silent: Vec<NodeId> = voters.iter().copied().filter(silent).collect();
         match 2 * silent.len() >= voters.len() {
             true => format!(
@@ -151,7 +148,7 @@ impl ClusterFacts<'_> {
             "; it is damaged and is being rebuilt".to_owned()
         } else if state == NodeState::Draining && shard.id != ShardId::META {
             format!("; it will move, because {node} is draining")
-        } else if silent_ms > TARGET_SILENT_MAX_MS {
+        } else if !self.liveness.is_reachable(node) {
             format!("; {}", self.describe_silence(silent_ms))
         } else if self.is_ahead(node) {
             format!("; {node} cannot be the leader because of its clock: nomad why node {node}")
@@ -336,7 +333,7 @@ impl ClusterFacts<'_> {
             }
             NodeState::Member => format!("{id} is a member."),
         }];
-        if silent_ms > TARGET_SILENT_MAX_MS && node.state != NodeState::Left {
+        if !self.liveness.is_reachable(id) && node.state != NodeState::Left {
             sentences.push(format!("It has been unreachable for {} s.", silent_ms / 1000));
             if node.state == NodeState::Member && holds > 0 {
                 sentences.push(format!(

@@ -5,9 +5,8 @@ use super::work::Work;
 use crate::id::{NodeId, ShardId};
 use crate::metadata::map::{Node, NodeState, Role, Shard};
 use crate::schedule::placement::{Groups, nodes_after};
+use crate::schedule::silence::Silence;
 
-/// A node whose last report is older has an unknown load.
-const REPORT_MAX_AGE_MS: u64 = 3000;
 /// One more shard with requests on each node makes every request this much more expensive, because log entries carry
 /// fewer writes.
 const SHARD_COST: f64 = 0.15;
@@ -279,7 +278,7 @@ fn sites(inputs: Inputs<'_>, groups: &Groups<'_>) -> Vec<Site> {
             amounts: [measured.map_or(0.0, |it| it.fixed_work), 0.0],
             free_bytes: liveness.room_bytes.get(&node.id).map_or(f64::MAX, |bytes| *bytes as f64),
             is_available: node.state == NodeState::Member
-                && liveness.silent_ms(node.id) <= REPORT_MAX_AGE_MS
+                && liveness.silence(node.id) == Silence::Reporting
                 && (measured.is_some() || facts.active.is_empty()),
             leaving_work: 0.0,
             has_given: false,

@@ -22,9 +22,7 @@ use prost::Message;
 
 pub use boundaries::{boundary_ring_position, with_boundaries};
 
-use super::placement::{
-    Limits, Liveness, Policy, Proposal, Reason, TARGET_SILENT_MAX_MS, plan_within, rebalance,
-};
+use super::placement::{Limits, Liveness, Policy, Proposal, Reason, plan_within, rebalance};
 use crate::clock::time::Timestamp;
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::metadata::config::Settings;
@@ -209,8 +207,7 @@ impl DryRun<'_> {
     /// Returns how many of the responsive `voters` can fail without losing the quorum.
     fn margin(&self, replicas: &[ReplicaRecord], voters: &[u64]) -> usize {
         let is_live_voter = |replica: &&ReplicaRecord| {
-            voters.contains(&replica.replica)
-                && self.liveness.silent_ms(NodeId(replica.node)) <= TARGET_SILENT_MAX_MS
+            voters.contains(&replica.replica) && self.liveness.is_reachable(NodeId(replica.node))
         };
         replicas.iter().filter(is_live_voter).count().saturating_sub(voters.len() / 2 + 1)
     }

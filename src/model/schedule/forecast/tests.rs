@@ -69,7 +69,10 @@ fn no_step_of_a_forecast_lowers_the_margin() {
     let users = changes.iter().filter(|change| change.shard != ShardId::META);
     assert!(users.clone().count() > 0 && users.clone().all(|change| change.margin >= 1), "{changes:?}");
     // With an unresponsive voter the margin is zero, and the forecast reports that.
-    cluster.liveness.silence_ms.insert(NodeId(1), TARGET_SILENT_MAX_MS + 1);
+    cluster
+        .liveness
+        .silence_ms
+        .insert(NodeId(1), crate::schedule::silence::Silence::UNREACHABLE_AFTER_MS + 1);
     let changes = forecast(&map, &cluster.settings, &cluster.liveness);
     assert!(changes.iter().any(|change| change.margin == 0));
 }

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use super::super::membership::{self, MembershipAction};
-use super::super::placement::{Liveness, META_VOTERS_MAX, Policy, TARGET_SILENT_MAX_MS, has_final_voters};
+use super::super::placement::{Liveness, META_VOTERS_MAX, Policy, has_final_voters};
 use crate::id::{NodeId, ShardId};
 use crate::metadata::config::Settings;
 use crate::metadata::map::{Node, NodeState, ShardMap};
@@ -94,7 +94,7 @@ pub fn next_step(
 }
 
 fn can_remove(map: &ShardMap, settings: &Settings, liveness: &Liveness, old: &Node, new: &Node) -> bool {
-    let is_silent = |node: &Node| liveness.silent_ms(node.id) > TARGET_SILENT_MAX_MS;
+    let is_silent = |node: &Node| !liveness.is_reachable(node.id);
     let replica = map.shard(ShardId::META).and_then(|meta| meta.replica_on(new.id));
     // The map lists a learner before it has caught up.
     let learning =

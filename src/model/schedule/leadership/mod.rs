@@ -31,7 +31,8 @@
 
 use std::collections::BTreeMap;
 
-use super::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use super::placement::Liveness;
+use super::silence::Silence;
 use crate::id::{NodeId, ReplicaId, ShardId, format_nodes};
 use crate::metadata::map::{NodeState, Replica, Role, Shard, ShardMap};
 
@@ -47,9 +48,6 @@ const MIN_LOAD_PER_S: u64 = 200;
 /// Maximum number of simultaneous transfers when balancing by count. Each takes milliseconds and one
 /// election.
 pub const TRANSFER_BATCH_MAX: usize = 32;
-/// A node whose last heartbeat is older than this many milliseconds receives no automatic transfers, because
-/// its current load is unknown.
-const HEARTBEAT_MAX_AGE_MS: u64 = 3000;
 
 /// The reason why a requested leadership transfer is rejected. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -125,7 +123,7 @@ pub fn transfer_target(
     })?;
     match liveness.silent_ms(node) {
         _ if replica.role != Role::Voter => Err(LeadershipRefusal::Learner { shard, node, voters: voters() }),
-        silent_ms if silent_ms > TARGET_SILENT_MAX_MS => Err(LeadershipRefusal::Silent { node, silent_ms }),
+        silent_ms if !liveness.is_reachable(node) => Err(LeadershipRefusal::Silent { node, silent_ms }),
         _ if liveness.damaged.contains(&replica.id) => Err(LeadershipRefusal::Damaged { shard, node }),
         _ => Ok(replica.id),
     }
@@ -341,7 +339,7 @@ fn eligible_voters<'a>(
     shard: &'a Shard,
 ) -> impl Iterator<Item = &'a Replica> {
     let is_member = |node: NodeId| map.node(node).is_some_and(|known| known.state == NodeState::Member);
-    let is_responsive = |node: NodeId| liveness.silent_ms(node) <= HEARTBEAT_MAX_AGE_MS;
+    let is_responsive = |node: NodeId| liveness.silence(node) == Silence::Reporting;
     shard.voters().filter(move |voter| {
         is_member(voter.node)
             && is_responsive(voter.node)

@@ -202,7 +202,7 @@ fn many_small_loads_are_spread_as_one_large_one() {
 fn only_responsive_members_receive_leadership() {
     let mut cluster = converged_cluster(4, 3);
     let all: Vec<ShardLoad> = (1..=4).map(|shard| led(shard, 1, 1000)).collect();
-    cluster.liveness.silence_ms.insert(NodeId(2), HEARTBEAT_MAX_AGE_MS + 1);
+    cluster.liveness.silence_ms.insert(NodeId(2), Silence::LATE_AFTER_MS + 1);
     let given = proposed_transfers(&cluster, &all);
     assert_eq!(given[0].to, NodeId(3));
     cluster.liveness.unfit.insert(NodeId(3));

@@ -21,7 +21,7 @@
 //!
 //! This module moves no replicas; `placement` does, based on the node's state.
 
-use super::placement::{Liveness, TARGET_SILENT_MAX_MS, first_worsened, problems};
+use super::placement::{Liveness, first_worsened, problems};
 use crate::id::{NodeId, ShardId};
 use crate::metadata::config::Settings;
 use crate::metadata::map::{NodeState, ShardMap};
@@ -164,7 +164,7 @@ fn remove(
     node: NodeId,
     force: bool,
 ) -> Result<NodeState, MembershipRefusal> {
-    let is_responsive = |node: NodeId| liveness.silent_ms(node) <= TARGET_SILENT_MAX_MS;
+    let is_responsive = |node: NodeId| liveness.is_reachable(node);
     let users = map.shards().filter(|shard| shard.id != ShardId::META);
     let replicas = users.filter(|shard| shard.replica_on(node).is_some()).count();
     if replicas > 0 && is_responsive(node) && !force {

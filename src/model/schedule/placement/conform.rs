@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use super::groups::{Groups, nodes_after};
 use super::policy::Policy;
-use super::{Limits, Liveness, Planner, Proposal, Reason, TARGET_SILENT_MAX_MS, has_final_voters};
+use super::{Limits, Liveness, Planner, Proposal, Reason, has_final_voters};
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::metadata::config::Settings;
 use crate::metadata::map::{Replica, Shard, ShardMap};
@@ -144,7 +144,7 @@ impl Planner<'_> {
     }
 
     pub(super) fn is_responsive(&self, shard: &Shard) -> bool {
-        shard.replicas.iter().all(|replica| self.liveness.silent_ms(replica.node) <= TARGET_SILENT_MAX_MS)
+        shard.replicas.iter().all(|replica| self.liveness.is_reachable(replica.node))
     }
 
     /// Counts the `nodes` in the region of `node`, and those in its zone.

@@ -6,9 +6,9 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use super::Liveness;
 use super::policy::{DURABLE_PER_ZONE_MAX, Policy};
 use super::selection::{Footprint, Selection};
-use super::{Liveness, TARGET_SILENT_MAX_MS};
 use crate::id::{NodeId, ShardId};
 use crate::metadata::class::Placement;
 use crate::metadata::config::Settings;
@@ -150,9 +150,7 @@ pub(super) fn available_nodes<'a>(
     settings: &Settings,
     liveness: &Liveness,
 ) -> Vec<&'a Node> {
-    let is_available = |node: &&Node| {
-        node.state == NodeState::Member && liveness.silent_ms(node.id) <= settings.silent_after_ms
-    };
+    let is_available = |node: &&Node| node.state == NodeState::Member && !liveness.is_lost(node.id, settings);
     map.nodes().filter(is_available).collect()
 }
 
@@ -180,8 +178,7 @@ pub(crate) fn nodes_after(map: &ShardMap, shard: &Shard) -> Vec<NodeId> {
 pub(super) fn awaits_boundary(map: &ShardMap, liveness: &Liveness) -> bool {
     let can_split = |shard: &Shard| {
         shard.replicas.iter().all(|replica| {
-            liveness.silent_ms(replica.node) <= TARGET_SILENT_MAX_MS
-                && liveness.disk_shortfall(replica.node, shard.id).is_none()
+            liveness.is_reachable(replica.node) && liveness.disk_shortfall(replica.node, shard.id).is_none()
         })
     };
     let boundaries = map.classes().boundaries();

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    Limits, Liveness, META_VOTERS_MAX, Planner, Proposal, Reason, TARGET_SILENT_MAX_MS, is_voter_count,
-};
+use super::{Limits, Liveness, META_VOTERS_MAX, Planner, Proposal, Reason, is_voter_count};
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::metadata::config::Settings;
 use crate::metadata::locality::Locality;
@@ -88,7 +86,7 @@ impl Planner<'_> {
     /// it waits for the node's report instead of returning the votes that [`Self::surviving_voters`] has taken.
     fn can_promote(&self, shard: &Shard, node: NodeId) -> bool {
         let has_reported = self.liveness.hears.is_empty() || self.liveness.hears.contains_key(&node);
-        let responds = has_reported && self.liveness.silent_ms(node) <= TARGET_SILENT_MAX_MS;
+        let responds = has_reported && self.liveness.is_reachable(node);
         !self.avoided.contains(&node) && (responds || shard.replicas.len() < META_VOTERS_MAX)
     }
 

@@ -69,6 +69,7 @@ pub(crate) use rebalance::Rebalancer;
 pub use rebalance::{is_uneven, rebalance};
 
 use super::assign::Balance;
+use super::silence::Silence;
 use crate::clock::time::Timestamp;
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::metadata::config::Settings;
@@ -84,16 +85,14 @@ pub const JOBS_PER_NODE_MAX: usize = 4;
 /// Rebalancing starts no migration while this many are running or can still be undone. The overall limit is
 /// higher, so that administrators can always request migrations.
 pub const UNDOABLE_MIGRATIONS_MAX: usize = 32;
-/// A node that has been unresponsive for more than this many milliseconds does not receive replicas.
-pub const TARGET_SILENT_MAX_MS: u64 = 10_000;
 /// Maximum number of voters of the meta shard.
 pub const META_VOTERS_MAX: usize = 5;
 
 /// The health of nodes and replicas, as reported by node heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Liveness {
-    /// The time since each node's last heartbeat, in milliseconds, counted at most from the meta leader's
-    /// election. A node that is not listed has just responded.
+    /// The time since each node's last contact with any member, in milliseconds. A node that is not listed has just
+    /// responded.
     pub silence_ms: BTreeMap<NodeId, u64>,
     /// The replicas that their nodes report as corrupt.
     pub damaged: BTreeSet<ReplicaId>,
@@ -174,6 +173,21 @@ impl Liveness {
     /// Returns the time since the last heartbeat of `node`, in milliseconds.
     pub fn silent_ms(&self, node: NodeId) -> u64 {
         self.silence_ms.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Classifies the silence of `node`.
+    pub fn silence(&self, node: NodeId) -> Silence {
+        Silence::of(self.silent_ms(node))
+    }
+
+    /// Returns false if `node` is [`Silence::Unreachable`].
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        self.silence(node) < Silence::Unreachable
+    }
+
+    /// Returns true if `node` has been silent for so long that its replicas are rebuilt.
+    pub fn is_lost(&self, node: NodeId, settings: &Settings) -> bool {
+        self.silent_ms(node) > settings.silent_after_ms
     }
 
     /// Returns true if node `next` could take over leadership from node `leader`.
@@ -633,11 +647,11 @@ impl<'a> Planner<'a> {
     /// Returns true if a replica can be rebuilt on its own node now.
     fn can_rebuild_on(&self, node: NodeId) -> bool {
         let is_member = self.map.node(node).is_some_and(|known| known.state == NodeState::Member);
-        is_member && !self.is_busy(node) && self.liveness.silent_ms(node) <= TARGET_SILENT_MAX_MS
+        is_member && !self.is_busy(node) && self.liveness.is_reachable(node)
     }
 
     fn can_receive(&self, shard: &Shard, node: NodeId) -> bool {
-        self.liveness.silent_ms(node) <= TARGET_SILENT_MAX_MS
+        self.liveness.is_reachable(node)
             && !self.avoided.contains(&node)
             && shard.replica_on(node).is_none()
             && self.liveness.disk_shortfall(node, shard.id).is_none()

@@ -94,7 +94,7 @@ pub fn can_adopt(
 ) -> bool {
     let group = Group::new(map, settings, liveness, policy, vec![shard]);
     let can_hold = |node: &NodeId| {
-        liveness.silent_ms(*node) <= super::TARGET_SILENT_MAX_MS
+        liveness.is_reachable(*node)
             && (shard.replica_on(*node).is_some() || liveness.disk_shortfall(*node, shard.id).is_none())
     };
     let needed = group.copies.min(shard.replicas.len());

@@ -21,7 +21,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::placement::{Liveness, Policy, TARGET_SILENT_MAX_MS, can_adopt};
+use super::placement::{Liveness, Policy, can_adopt};
 use crate::id::{ReplicaId, ShardId};
 use crate::metadata::class::{Storage, Tier};
 use crate::metadata::config::Settings;
@@ -185,8 +185,7 @@ impl Usage {
             let has_rested = record.moved_at_ms == 0
                 || now_ms.saturating_sub(record.moved_at_ms) >= settings.cold_move_interval_ms;
             // A node that does not report could be serving requests.
-            let is_observed =
-                shard.replicas.iter().all(|it| liveness.silent_ms(it.node) <= TARGET_SILENT_MAX_MS);
+            let is_observed = shard.replicas.iter().all(|it| liveness.is_reachable(it.node));
             if is_due && has_rested && is_observed && map.job(*id).is_none() && is_automatic(map, shard) {
                 due.push((shard, *record, idle_ms));
             }

@@ -60,7 +60,7 @@ use nodenomad_machine::clock::Clock;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::reports::can_stop::expedite_repairs;
 use nodenomad_model::schedule::balance::{Facts, Inputs};
-use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::placement::Liveness;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::NodeStatus;
@@ -139,16 +139,16 @@ impl ControllerRound<'_> {
 
     /// Returns the nodes that have reported within the last few seconds.
     pub fn alive(&self) -> BTreeSet<NodeId> {
-        let is_alive = |node: &NodeId| self.liveness.silent_ms(*node) <= TARGET_SILENT_MAX_MS;
+        let is_alive = |node: &NodeId| self.liveness.is_reachable(*node);
         self.cluster.map.nodes().map(|node| node.id).filter(is_alive).collect()
     }
 
     /// Returns the nodes that jobs no longer wait for: those that are silent for longer than the limit, or
     /// are not members.
     pub fn gone(&self) -> BTreeSet<NodeId> {
-        let (map, limit_ms) = (&self.cluster.map, self.cluster.settings.silent_after_ms);
+        let (map, settings) = (&self.cluster.map, &self.cluster.settings);
         let members: BTreeSet<NodeId> = map.members().map(|node| node.id).collect();
-        let gone = |node: &NodeId| self.liveness.silent_ms(*node) > limit_ms || !members.contains(node);
+        let gone = |node: &NodeId| self.liveness.is_lost(*node, settings) || !members.contains(node);
         map.nodes().map(|node| node.id).filter(gone).collect()
     }
 }

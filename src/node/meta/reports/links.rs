@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::placement::Liveness;
+use nodenomad_model::schedule::silence::Silence;
 use nodenomad_net::wire::{Link, LinkEvidence};
 
 use super::{NodeReports, ReceivedReports, SILENT_AFTER};
@@ -66,7 +67,8 @@ impl NodeReports {
         for (node, address) in others.chain([(self.node(), &own)]) {
             let Some(address) = address else { continue };
             if !address.failure.is_empty() {
-                let silent_ms = liveness.silent_ms(node).max(address.for_ms).max(TARGET_SILENT_MAX_MS + 1);
+                let silent_ms =
+                    liveness.silent_ms(node).max(address.for_ms).max(Silence::UNREACHABLE_AFTER_MS + 1);
                 liveness.silence_ms.insert(node, silent_ms);
             }
         }

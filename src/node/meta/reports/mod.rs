@@ -39,6 +39,7 @@ use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::reports::state::{NodeCondition, ReplicaState};
 use nodenomad_model::schedule::balance::Note;
 use nodenomad_model::schedule::placement::Liveness;
+use nodenomad_model::schedule::silence::Silence;
 use nodenomad_net::identity::Validity;
 use nodenomad_net::kind;
 use nodenomad_net::transport::Class;
@@ -61,7 +62,7 @@ use traffic::TrafficStats;
 /// Interval between a node's status reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that has not reported for this long is shown as silent.
-pub const SILENT_AFTER: Duration = Duration::from_secs(4);
+pub const SILENT_AFTER: Duration = Duration::from_millis(Silence::LATE_AFTER_MS);
 /// Maximum number of buckets in a node's or replica's latency histogram. Further buckets are dropped.
 const BUCKETS_MAX: usize = 64;
 /// Maximum number of nodes whose reports are kept.

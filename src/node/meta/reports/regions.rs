@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::placement::Liveness;
 use nodenomad_model::schedule::workload::{RegionRates, RoundTrips};
 use nodenomad_net::wire::NodeStatus;
 
@@ -13,8 +13,7 @@ pub fn request_rates<'a>(
     statuses: &'a [Arc<NodeStatus>],
     liveness: &Liveness,
 ) -> BTreeMap<ShardId, RegionRates<'a>> {
-    let current =
-        statuses.iter().filter(|status| liveness.silent_ms(NodeId(status.node)) <= TARGET_SILENT_MAX_MS);
+    let current = statuses.iter().filter(|status| liveness.is_reachable(NodeId(status.node)));
     let mut all: BTreeMap<ShardId, RegionRates<'a>> = BTreeMap::new();
     for rate in current.flat_map(|status| &status.region).flat_map(|region| &region.rates) {
         *all.entry(ShardId(rate.shard)).or_default().entry(&rate.region).or_default() +=

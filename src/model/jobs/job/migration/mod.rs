@@ -50,8 +50,7 @@ use crate::metadata::config::Settings;
 use crate::metadata::map::{NodeState, Replica, Role, Shard, ShardMap, WEIGHT_MAX};
 use crate::schedule::assign::{Balance, CandidateNode};
 use crate::schedule::placement::{
-    Liveness, Policy, Proposal, Reason, TARGET_SILENT_MAX_MS, check_policy, has_final_voters,
-    is_stable_meta_voter_set,
+    Liveness, Policy, Proposal, Reason, check_policy, has_final_voters, is_stable_meta_voter_set,
 };
 use crate::wire::{Direction, JobPhase, JobRecord, Migration, MigrationEnd, ReplicaRecord, ReplicaRole};
 
@@ -433,9 +432,7 @@ fn remaining_voters(
 ) -> Result<(Vec<u64>, BTreeSet<ReplicaId>), MigrationRefusal> {
     let voters: Vec<u64> = shard.voters().map(|replica| replica.id.0).collect();
     let remaining = || shard.voters().filter(|replica| replica.id != source);
-    let alive =
-        remaining().filter(|replica| liveness.silent_ms(replica.node) <= TARGET_SILENT_MAX_MS).count()
-            + added;
+    let alive = remaining().filter(|replica| liveness.is_reachable(replica.node)).count() + added;
     if alive <= voters.len() / 2 {
         return Err(MigrationRefusal::NoQuorum { shard: shard.id, alive, voters: voters.len() });
     }
@@ -453,9 +450,7 @@ fn check_target_node(map: &ShardMap, liveness: &Liveness, to: NodeId) -> Result<
         return Err(MigrationRefusal::NoMember { node: to, state });
     }
     match liveness.silent_ms(to) {
-        silent_ms if silent_ms > TARGET_SILENT_MAX_MS => {
-            Err(MigrationRefusal::Silent { node: to, silent_ms })
-        }
+        silent_ms if !liveness.is_reachable(to) => Err(MigrationRefusal::Silent { node: to, silent_ms }),
         _ => Ok(()),
     }
 }

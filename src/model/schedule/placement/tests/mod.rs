@@ -126,7 +126,7 @@ fn damaged_replica_is_rebuilt_on_the_same_node() {
         assert_eq!(proposal.voters.len(), 2, "the other replicas remain voters throughout");
     }
     // The damaged replica is not removed while its node is unresponsive.
-    cluster.liveness.silence_ms.insert(NodeId(2), TARGET_SILENT_MAX_MS + 1);
+    cluster.liveness.silence_ms.insert(NodeId(2), Silence::UNREACHABLE_AFTER_MS + 1);
     assert_eq!(cluster.plan(), vec![]);
     cluster.liveness.silence_ms.clear();
     assert_eq!(cluster.converge(), 3);
@@ -267,7 +267,7 @@ fn running_jobs_count_toward_the_limits() {
 fn nothing_is_copied_to_an_unresponsive_node() {
     let mut cluster = Cluster::single_node(3);
     cluster.join(2, "");
-    cluster.liveness.silence_ms.insert(NodeId(2), TARGET_SILENT_MAX_MS + 1);
+    cluster.liveness.silence_ms.insert(NodeId(2), Silence::UNREACHABLE_AFTER_MS + 1);
     assert_eq!(cluster.plan(), vec![]);
 }
 

@@ -88,7 +88,7 @@ fn nothing_moves_while_a_voter_is_unresponsive() {
     let mut cluster = balanced_cluster(4, 3);
     cluster.join(4, "");
     cluster.converge();
-    cluster.liveness.silence_ms.insert(NodeId(2), TARGET_SILENT_MAX_MS + 1);
+    cluster.liveness.silence_ms.insert(NodeId(2), Silence::UNREACHABLE_AFTER_MS + 1);
     assert_eq!(rebalance_fully(&mut cluster, &BTreeSet::new()), vec![]);
 }
 

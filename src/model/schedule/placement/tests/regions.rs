@@ -83,7 +83,7 @@ fn busy_target_does_not_put_two_replicas_in_one_region() {
     (4..).zip(["us/a", "eu/a"]).for_each(|(node, label)| cluster.join(node, label));
     cluster.converge();
     let (map, wanted) = (cluster.map(), [4, 5, 3].map(NodeId));
-    cluster.liveness.silence_ms.insert(NodeId(4), TARGET_SILENT_MAX_MS + 1);
+    cluster.liveness.silence_ms.insert(NodeId(4), Silence::UNREACHABLE_AFTER_MS + 1);
     let planner = Planner::new(&map, &cluster.settings, &cluster.liveness, Limits::NONE);
     let proposal = planner.next_move(map.shard(ShardId(1)).unwrap(), &wanted).unwrap();
     assert_eq!((planner.source_node(&proposal), proposal.add), (Some(NodeId(2)), Some(NodeId(5))));

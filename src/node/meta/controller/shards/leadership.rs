@@ -14,7 +14,7 @@ use nodenomad_model::schedule::balance::Facts;
 use nodenomad_model::schedule::leadership::{
     self, LeaderTransfer, LeadershipRefusal, ShardLoad, TRANSFER_BATCH_MAX, TRANSFER_COOLDOWN_MS,
 };
-use nodenomad_model::schedule::placement::{Policy, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::placement::Policy;
 use nodenomad_model::schedule::workload::Preferences;
 use nodenomad_net::wire::{self, AdminReply, LeadReply, PlacementReply, PlacementStep, placement_step::Step};
 use nodenomad_replication::replica::LEADER_TRANSFER_TIMEOUT;
@@ -56,7 +56,7 @@ impl Controller {
             let voters = cluster.map.shard(shard).into_iter().flat_map(|known| known.voters());
             let others = voters
                 .map(|voter| voter.node)
-                .filter(|of| ![leader, node].contains(of) && liveness.silent_ms(*of) <= TARGET_SILENT_MAX_MS);
+                .filter(|of| ![leader, node].contains(of) && liveness.is_reachable(*of));
             let candidates: Vec<NodeId> = [leader, node].into_iter().chain(others).collect();
             write_pause_us =
                 transfer_until_leader(&self.placement_client, shard, &candidates, target).await?;

@@ -13,6 +13,7 @@ use nodenomad_model::jobs::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MA
 use nodenomad_model::metadata::map::{NodeState, Shard};
 use nodenomad_model::metadata::system::{Counter, SystemKey};
 use nodenomad_model::schedule::placement::Liveness;
+use nodenomad_model::schedule::silence::Silence;
 use nodenomad_model::shard::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::shard::fence::prefix_range;
 use nodenomad_model::shard::txn::span_of;
@@ -28,7 +29,6 @@ use crate::meta::controller::Controller;
 use crate::meta::controller::admin::AdminError;
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::recovery_agent::ranges_of;
-use crate::meta::reports::SILENT_AFTER;
 use crate::metadata_view::ClusterMetadata;
 
 /// Why there is no plan.
@@ -336,7 +336,7 @@ fn can_repair_itself(shard: &Shard, survivors: &[RecoverySurvivor]) -> bool {
 }
 
 fn is_silent(liveness: &Liveness, node: NodeId) -> bool {
-    u128::from(liveness.silent_ms(node)) > SILENT_AFTER.as_millis()
+    liveness.silence(node) >= Silence::Late
 }
 
 fn not_silent_yet(node: NodeId) -> PlanError {

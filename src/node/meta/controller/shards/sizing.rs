@@ -11,7 +11,6 @@ use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::metadata::config::Settings;
 use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::schedule::balance::{self, Facts, Inputs, MergeLimits, Phase};
-use nodenomad_model::schedule::placement::TARGET_SILENT_MAX_MS;
 use nodenomad_model::schedule::sizing::{self, ShardSize, SplitReason};
 use nodenomad_model::wire::JobPhase;
 use nodenomad_net::fault::{Knob, knob};
@@ -170,9 +169,8 @@ impl Controller {
 /// Returns true if every replica of a shard is undamaged and on a responsive node.
 fn is_healthy(round: &ControllerRound<'_>, shard: ShardId) -> bool {
     let replicas = round.cluster.map.shard(shard).into_iter().flat_map(|shard| &shard.replicas);
-    let is_responsive = |silent_ms: u64| silent_ms <= TARGET_SILENT_MAX_MS;
     replicas.into_iter().all(|replica| {
-        is_responsive(round.liveness.silent_ms(replica.node)) && !round.liveness.damaged.contains(&replica.id)
+        round.liveness.is_reachable(replica.node) && !round.liveness.damaged.contains(&replica.id)
     })
 }
 

@@ -12,7 +12,7 @@ use nodenomad_model::jobs::job::split::{self, SplitStatus, Step};
 use nodenomad_model::metadata::map::{Shard, ShardMap};
 use nodenomad_model::metadata::system::{Counter, SystemKey};
 use nodenomad_model::schedule::forecast::boundary_ring_position;
-use nodenomad_model::schedule::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::schedule::placement::Liveness;
 use nodenomad_model::schedule::shard_size::can_be_large;
 use nodenomad_model::wire::{JobPhase, JobRecord, LogId, Membership, Split, SplitJob};
 use nodenomad_net::wire::{
@@ -197,8 +197,7 @@ pub(crate) fn check_replicas(shard: &Shard, liveness: &Liveness, links: bool) ->
     let id = shard.id;
     let needs_max = if links { LINKING_SPACE_BYTES } else { u64::MAX };
     for replica in &shard.replicas {
-        let silent_ms = liveness.silent_ms(replica.node);
-        let is_silent = silent_ms > TARGET_SILENT_MAX_MS;
+        let is_silent = !liveness.is_reachable(replica.node);
         if is_silent || liveness.damaged.contains(&replica.id) {
             let cause = if is_silent { "does not respond" } else { "has a damaged replica" };
             let message =

@@ -89,6 +89,7 @@ mod storage;
 mod strict_reads;
 mod token_expiry;
 mod transactions;
+mod turns;
 mod undo;
 mod upgrade;
 mod verification;

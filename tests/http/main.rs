@@ -33,6 +33,7 @@ mod schemas;
 mod slow_requests;
 #[cfg(target_os = "linux")]
 mod streams;
+mod turns;
 mod workers;
 mod operator;
 mod operator_access;

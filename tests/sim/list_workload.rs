@@ -1,6 +1,6 @@
 //! A list-append workload. Each list is stored in one value. A client reads the list and appends to it with
-//! compare-and-swap, as an application without transactions would. Every element is unique, and no append is
-//! retried.
+//! compare-and-swap, as an application without transactions would, or to one or two lists in a transaction function, which
+//! takes turns after a conflict. Every element is unique, and the workload retries no append.
 //!
 //! | check | invariant |
 //! |---|---|
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad_client::{Cas, Client, ErrorOutcome, Expected, Value};
+use nodenomad_client::{Cas, Client, Error, ErrorOutcome, Expected, Value};
 use nodenomad_net::rng::Rng;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -31,6 +31,8 @@ const MAX_LIST_LEN: usize = 60;
 const CLIENTS: u32 = 3;
 /// Percentage of operations that only read.
 const READ_PERCENT: u64 = 35;
+/// Percentage of operations that are transaction functions.
+const FUNCTION_PERCENT: u64 = 25;
 /// Maximum pause between a client's operations, in milliseconds.
 const PAUSE_MS: u64 = 60;
 
@@ -204,6 +206,7 @@ impl Worker {
             let list = self.lists.pick(&self.rng);
             match self.rng.between(0, 100) {
                 0..READ_PERCENT => _ = self.read(&list).await,
+                percent if percent >= 100 - FUNCTION_PERCENT => self.append_in_function(list).await,
                 _ => self.append(&list).await,
             }
             sleep(Duration::from_millis(self.rng.between(0, PAUSE_MS))).await;
@@ -222,6 +225,38 @@ impl Worker {
         list.check_read(&seen, floor);
         Self::count(&self.lists.done);
         Some(seen)
+    }
+
+    async fn append_in_function(&self, first: Rc<List>) {
+        let second = Some(self.lists.pick(&self.rng)).filter(|second| second.key != first.key);
+        let appends: Vec<_> =
+            [first].into_iter().chain(second).map(|list| (list, self.lists.next())).collect();
+        let record =
+            |outcome| appends.iter().for_each(|(list, element)| list.record_outcome(*element, outcome));
+        record(Outcome::Pending);
+        let (appends, work) = (&appends, Duration::from_millis(self.rng.between(0, PAUSE_MS)));
+        let committed = self.client.txn(|txn| async move {
+            let floors: Vec<usize> = appends.iter().map(|(list, _)| list.confirmed.get()).collect();
+            let mut written = Vec::new();
+            for ((list, element), floor) in appends.iter().zip(floors) {
+                let mut elements = decode_list(&list.key, txn.get(list.key.as_bytes()).await?.as_ref());
+                list.check_read(&elements, floor);
+                elements.push(*element);
+                txn.put(list.key.as_bytes(), encode_list(&elements))?;
+                written.push(elements);
+            }
+            sleep(work).await;
+            Ok::<_, Error>(written)
+        });
+        match committed.await {
+            Ok(written) => {
+                record(Outcome::Done);
+                appends.iter().zip(written).for_each(|((list, _), elements)| list.check_read(&elements, 0));
+                Self::count(&self.lists.done);
+            }
+            Err(error) if error.outcome() == ErrorOutcome::Unknown => Self::count(&self.lists.unknown),
+            Err(_) => record(Outcome::Failed),
+        }
     }
 
     async fn append(&self, list: &List) {

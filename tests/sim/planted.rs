@@ -375,6 +375,12 @@ pub static PLANS: [BugPlan;
         txn_scenarios::retry_after_condition_changed,
     ),
     BugPlan::scripted(
+        Bug::DecideRefusedInMemory,
+        "decide-refused-in-memory",
+        &["outcome"],
+        txn_scenarios::duplicate_decide_meets_a_turn,
+    ),
+    BugPlan::scripted(
         Bug::OnePartAShard,
         "one-part-a-shard",
         &["progress"],

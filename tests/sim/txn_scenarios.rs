@@ -12,16 +12,19 @@ use futures_util::future::LocalBoxFuture;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::shard::evaluate::committed_at;
 use nodenomad_model::shard::retention::HISTORY_FREE_BYTES;
 use nodenomad_model::shard::txn::{COMMIT_LIMIT_MS, PART_OPERATIONS_MAX, TxnId, span_of};
-use nodenomad_model::wire::{Operation, ReadSetEntry, Transaction, condition};
+use nodenomad_model::wire::{Decide, Operation, ReadSetEntry, Step, Transaction, condition, step};
 use nodenomad_net::wire::{
-    CommitRequest, OutcomeRequest, OutcomeState, ReadTimestampRequest, reply, request,
+    CommitRequest, OutcomeRequest, OutcomeState, ReadTimestampRequest, StepRequest, TurnRequest, TurnState,
+    TurnTicket, reply, request, step_reply, step_request,
 };
 use nodenomad_simulation::World;
 use nodenomad_simulation::wire_client::{
     WireClient, check, decide, is_applied, key, prepare, put, unchanged,
 };
+use prost::Message;
 use tokio::time::{Instant, sleep};
 
 type ScenarioFuture = LocalBoxFuture<'static, ()>;
@@ -114,6 +117,40 @@ pub fn retry_after_condition_changed(world: Rc<World>) -> ScenarioFuture {
         wire_client.send(1, request::Body::Commit(retry)).await.expect("the request is answered");
         let exists = async |name| wire_client.get(name, 0).await.flatten().is_some();
         assert!(!(exists("a").await && exists("j").await), "atomicity: both branches were written");
+    })
+}
+
+/// A transaction commits, another gets a turn on its primary key, and then the coordinator repeats its `Decide`. After a
+/// conflict, the coordinator would discard the other writes, and the client would run the transaction again.
+pub fn duplicate_decide_meets_a_turn(world: Rc<World>) -> ScenarioFuture {
+    Box::pin(async move {
+        world.start_single_node().await;
+        let wire_client = WireClient::new(&world, "desk");
+        let identity = wire_client.identity(wire_client.snapshot().await);
+        let above = prepare(&world, identity, "z", "a").await;
+        let decided = decide(&world, identity, "a", &["z"], above).await;
+        let (keys, written) = (vec![unchanged("a")], key("a").to_bytes());
+        let ticket = Some(TurnTicket { id: 1, limit_ms: 1000, keys, written, ..TurnTicket::default() });
+        let turn = wire_client.send(0, request::Body::Turn(TurnRequest { ticket, release: false })).await;
+        assert!(
+            matches!(&turn, Some(reply::Body::Turn(it)) if it.state() == TurnState::TurnGranted),
+            "{turn:?}"
+        );
+
+        let (part, others) = (Some(writes(vec![put("a", "new")])), vec![span_of(&KeyRange::of(&key("z")))]);
+        let again = Decide { part, home: key("a").to_bytes(), above, others, ..Decide::default() };
+        let body = step_request::Body::Step(Step {
+            identity: Some(identity),
+            kind: Some(step::Kind::Decide(again)),
+        });
+        let shard = world.machine(0).node().view.current().map.shard_of(&key("a")).expect("a shard").id.0;
+        let request = StepRequest { shard, timeout_ms: 2000, body: Some(body) }.encode_to_vec();
+        let response = world.machine(0).spawn(move |node| async move {
+            node.requests.transactions.handle_request(request.into()).await
+        });
+        let response = response.await.expect("the node runs");
+        let Some(step_reply::Body::Outcome(outcome)) = &response.body else { panic!("{response:?}") };
+        assert_eq!(committed_at(outcome), Some(Timestamp(decided)), "outcome: the duplicate got {outcome:?}");
     })
 }
 

@@ -5,13 +5,30 @@ use nodenomad_model::requests::admission::{
     CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_RESERVE, LIGHT_WAITING_MAX, SLOT_BYTES, WAITING_MAX,
     WRITE_SLOTS_MAX,
 };
+use nodenomad_model::requests::turns::{QUEUE_MAX, TICKET_MAX_BYTES, TURN_MAX};
 use nodenomad_node::counters::slow_log;
+use nodenomad_node::features::txn::NODE_TURNS_MAX;
 use nodenomad_node::serve;
 
 use super::{NO_TEST, Row, duration};
 
 pub fn rows() -> Vec<Row> {
     vec![
+        (
+            "a transaction's turn",
+            format!(
+                "{} ms; the keys that fit in {TICKET_MAX_BYTES} bytes, starting with the contended one",
+                TURN_MAX.as_millis()
+            ),
+            "other writes continue, and the commit may conflict",
+            "cluster::turns::a_frozen_or_killed_client_delays_others_once",
+        ),
+        (
+            "transactions that wait for a turn",
+            format!("{QUEUE_MAX} per shard, {NODE_TURNS_MAX} per node"),
+            "the transaction backs off, and runs without a turn",
+            "model::requests::turns::the_queue_is_bounded",
+        ),
         (
             "running reads, and running writes, per shard; running commits per processor",
             format!(

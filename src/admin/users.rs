@@ -91,7 +91,7 @@ pub async fn remove(client: &Client, name: &str, handover: Option<Handover>) -> 
         .with(format!("removed user {name} and closed their connections"), ()))
 }
 
-/// Makes a user the owner of `view:NAME`, `backup-schedule` or `backup-log`.
+/// Makes a user the owner of `view:NAME`, `feed:NAME`, `backup-schedule` or `backup-log`.
 pub async fn assign(client: &Client, name: &str, work: &str) -> Result<Outcome, Error> {
     let body = Body::WorkAssign(WorkAssign { user: name.to_owned(), work: work.to_owned() });
     let request = Request::access(body, format!("cannot change the owner to {name}"));

@@ -171,6 +171,7 @@ pub mod login;
 pub use context::{Context, ContextError};
 pub use context_file::OpenError;
 pub use coordination::cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
+pub use coordination::feed::{Feed, FeedBatch, FeedInfo};
 pub use coordination::lease::LeaseLost;
 pub use coordination::lock::{Lock, LockGrant, LockOptions};
 pub use coordination::registration::Registration;
@@ -190,6 +191,7 @@ pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptio
 pub use management::deletion::PrefixDeletion;
 pub use map::ClusterMap;
 pub use nodenomad_model::data::feed::{Change, ChangeKind, ChangeSet};
+pub use nodenomad_model::jobs::named_feed::FeedCursor;
 pub use nodenomad_model::requests::trace_parent::TraceParent;
 pub use nodenomad_model::shard::txn::{ParseTransactionNameError, TransactionName};
 pub use request::cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};

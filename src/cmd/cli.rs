@@ -23,6 +23,7 @@ use crate::debug::Debug;
 use crate::demo::Demo;
 use crate::doctor::Doctor;
 use crate::encryption::Encryption;
+use crate::feed::Feed;
 use crate::graph::GraphCommand;
 use crate::health::Health;
 use crate::help::{self, Help};
@@ -107,6 +108,8 @@ pub enum Command {
     List(collections::List),
     #[command(subcommand)]
     View(View),
+    #[command(subcommand)]
+    Feed(Feed),
     #[command(subcommand)]
     Txn(Txn),
     #[command(subcommand)]
@@ -206,6 +209,7 @@ impl Command {
             Command::List(list) => list.run(global).await,
             Command::Query(query) => query.run(global).await,
             Command::View(view) => view.run(global).await,
+            Command::Feed(feed) => Box::pin(feed.run(global)).await,
             Command::Txn(txn) => txn.run(global).await,
             Command::Graph(graph) => Box::pin(graph.run(global)).await,
             Command::Shell(shell) => shell.run(global, command()).await,

@@ -15,7 +15,7 @@ const EXIT_CODES: &str = "exit-codes";
 /// The headings of `nomad --help`, and the commands under each.
 pub const GROUPS: [(&str, &str); 6] = [
     ("Getting started", "demo up shell console completions man version help"),
-    ("Data", "kv range query set map list txn lock graph view schema class job undo outbox redis"),
+    ("Data", "kv range query set map list txn lock feed graph view schema class job undo outbox redis"),
     ("Cluster", "serve status node token shard migrate ring config upgrade"),
     ("Access", "login context user role access cert encryption audit"),
     ("Backup", "backup restore recover"),

@@ -25,6 +25,7 @@ pub mod kv;
 pub mod collections;
 pub mod query;
 pub mod view;
+pub mod feed;
 pub mod txn;
 pub mod lock;
 pub mod meta;

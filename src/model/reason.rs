@@ -77,8 +77,12 @@ pub enum Reason {
     NoQuorum,
     /// A read of a plain value has found a collection.
     HoldsCollection,
-    /// A change of users or roles would stop a view, the backup schedule or the backup log.
+    /// A change of users or roles would stop a view, a feed, the backup schedule or the backup log.
     StopsWork,
+    /// The feed has been removed, or can no longer deliver every change. Create it again, and read the current data.
+    FeedBroken,
+    /// The feed is not at the start of the batch, so nothing was written. Follow the feed again.
+    FeedMoved,
     /// The sum of an addition would be outside its bounds.
     BoundExceeded,
 }
@@ -96,6 +100,8 @@ impl Reason {
             Reason::MemoryTier => "memory_tier",
             Reason::LabelNeeded => "label_needed",
             Reason::StopsWork => "stops_work",
+            Reason::FeedBroken => "feed_broken",
+            Reason::FeedMoved => "feed_moved",
             Reason::BoundExceeded => "bound_exceeded",
             Reason::QueryOverflow => "query_overflow",
             Reason::Accepted { .. } => "accepted",
@@ -165,6 +171,13 @@ pub const LABEL_NEEDED: &str = "after this change, {}";
 /// Takes the list of the work.
 pub const STOPS_WORK: &str =
     "the change takes a needed permission from the owner of this work, which would stop: {}";
+/// Takes the name of the feed and the cause.
+pub const FEED_BROKEN: &str = "the feed {} is broken: {}";
+/// Refuses the use of a position row that belongs to no feed which the user can see.
+pub const FEED_GONE: &str = "the feed has been removed, or its keys can no longer be read";
+/// Refuses to advance a feed.
+pub const FEED_MOVED: &str =
+    "the feed is not at the start of this batch; another consumer may have advanced it";
 /// The messages for a write that one node, and that two nodes, have stored in their outboxes.
 pub const ACCEPTED: [&str; 2] = [
     "the write was accepted (1 copy) but is not committed yet; do not repeat it",
@@ -197,7 +210,7 @@ pub const REMOVED: &str = "{} was removed from the cluster";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
-const TEMPLATES: [(&str, Reason); 19] = [
+const TEMPLATES: [(&str, Reason); 22] = [
     (TIME_AHEAD, Reason::TimeAhead),
     (NO_QUORUM, Reason::NoQuorum),
     (STALE_CLAIM, Reason::SchemaChanged),
@@ -208,6 +221,9 @@ const TEMPLATES: [(&str, Reason); 19] = [
     (CLASS_TOO_SMALL, Reason::ClassConflict),
     (LABEL_NEEDED, Reason::LabelNeeded),
     (STOPS_WORK, Reason::StopsWork),
+    (FEED_BROKEN, Reason::FeedBroken),
+    (FEED_GONE, Reason::FeedBroken),
+    (FEED_MOVED, Reason::FeedMoved),
     ("numeric overflow in {}, at the key {}", Reason::QueryOverflow),
     (ACCEPTED[0], Reason::Accepted { copies: 1 }),
     (ACCEPTED[1], Reason::Accepted { copies: 2 }),
@@ -376,6 +392,13 @@ mod tests {
                 ACCEPTED[1].into(),
                 "the write was accepted (2 copies) but is not committed yet; do not repeat it",
                 "accepted",
+            ),
+            (fill(FEED_BROKEN, &[&"a", &"why"]), "the feed a is broken: why", "feed_broken"),
+            (FEED_GONE.into(), "the feed has been removed, or its keys can no longer be read", "feed_broken"),
+            (
+                FEED_MOVED.into(),
+                "the feed is not at the start of this batch; another consumer may have advanced it",
+                "feed_moved",
             ),
             (fill(OVERLOADED, &[&"why"]), "the node is overloaded: why", "overloaded"),
             (fill(NO_QUORUM, &[&"why"]), "the node cannot serve these keys, because it why", "no_quorum"),

@@ -36,7 +36,7 @@ use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::schedule::membership;
 use nodenomad_model::shard::fence::Fences;
 use nodenomad_model::shard::txn::range_of;
-use nodenomad_model::wire::FormationRecord;
+use nodenomad_model::wire::{FeedRecord, FormationRecord};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::ShardRecovery;
@@ -66,6 +66,7 @@ pub struct ClusterMetadata {
     pub fences: Fences,
     pub schemas: Schemas,
     pub data_jobs: DataJobs,
+    pub feeds: Arc<BTreeMap<String, FeedRecord>>,
     /// When each shard last passed a scrub.
     pub scrubbed: Arc<BTreeMap<ShardId, Timestamp>>,
     /// The unfinished recoveries of shards.
@@ -244,6 +245,16 @@ impl ClusterMetadata {
                         Some(_) => scrubbed.insert(shard, version.stamp),
                         None => scrubbed.remove(&shard),
                     };
+                }
+                SystemKey::Feed(name) => {
+                    match value.map(FeedRecord::decode).transpose() {
+                        Ok(Some(feed)) => _ = Arc::make_mut(&mut self.feeds).insert(name, feed),
+                        Ok(None) => _ = Arc::make_mut(&mut self.feeds).remove(&name),
+                        Err(error) => tracing::error!(feed = name, %error, "cannot parse a feed"),
+                    }
+                    self.backups
+                        .holds
+                        .set_feed_holds(self.feeds.values().filter_map(FeedRecord::hold).collect());
                 }
                 SystemKey::DataJobCounter => self.data_jobs.set_last_id(value),
                 SystemKey::Recovery(shard) => match value.map(ShardRecovery::decode).transpose() {

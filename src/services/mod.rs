@@ -10,8 +10,9 @@
 //! | `vertex_removal` | one per graph | the meta leader |
 //! | `data_jobs` | one per unfinished data job; the expiry of ended jobs | the meta leader |
 //! | `history_cuts` | the record of restored disks; one rebuild per cut | the meta leader |
+//! | `feeds` | one per named feed, which moves its history hold | the meta leader |
 //! | `backups` | the schedule, the log, and checks of new locations | the meta leader |
-//! | `owners` | one per view or backup that needs an owner, which reports that | the meta leader |
+//! | `owners` | one per view, feed or backup that needs an owner, which reports that | the meta leader |
 //! | `health` | the check of health and capacity for the metrics | the meta leader |
 //! | `page_gc` | removal of the pages of deleted collections | every node |
 //! | `field_expiry` | removal of the expired fields of hashes | every node |
@@ -30,6 +31,7 @@ mod schemas;
 mod vertex_removal;
 mod data_jobs;
 mod history_cuts;
+mod feeds;
 mod backups;
 mod owners;
 mod health;
@@ -55,6 +57,7 @@ pub struct Services {
     pub views: bool,
     pub schemas: bool,
     pub graphs: bool,
+    /// Data jobs, history cuts and feeds.
     pub jobs: bool,
     pub health: bool,
     pub backups: Option<OpenRepository>,
@@ -105,6 +108,7 @@ pub fn start(node: NodeHandle, services: Services, rng: Rng) {
         worker::start(&node, data_jobs::DataJobs::new(context.clone()), &rng);
         worker::start(&node, data_jobs::JobCleanup(context.clone()), &rng);
         worker::start(&node, history_cuts::CutRepair(context.clone()), &rng);
+        worker::start(&node, feeds::Feeds(context.clone()), &rng);
     }
     if services.health {
         worker::start(&node, health::HealthCheck(context.clone()), &rng);

@@ -1,4 +1,4 @@
-//! Reports the views and backups that need an owner ([`nodenomad_model::jobs::work_owner`]).
+//! Reports the views, feeds and backups that need an owner ([`nodenomad_model::jobs::work_owner`]).
 //!
 //! Work whose owner lacks a permission has no task of its own, so this task also stores the cause where the status of
 //! the work shows it. Work from before cluster version 6 has no owner, and keeps running.
@@ -67,7 +67,7 @@ impl Owners {
             }
             Work::Schedule(_) if last.failed != failed => Body::Done(BackupDone { failed, ..last }),
             Work::Log(log) if log.failed != failed => Body::Logged(BackupLog { failed, ..log }),
-            Work::Schedule(_) | Work::Log(_) => return Ok(()),
+            Work::Feed(_) | Work::Schedule(_) | Work::Log(_) => return Ok(()),
         };
         send_backup_request(client, report).await.map_err(request_failed)
     }

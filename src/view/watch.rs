@@ -1,10 +1,14 @@
-//! Detects a watch that would resume at a timestamp from another cluster.
+//! Explains why a watch cannot resume at a timestamp.
 
 use nodenomad_client::ClusterMap;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::KeyRange;
 
 use super::humanize;
+
+/// Why a shard no longer has the history that a watch needs.
+pub const HISTORY_LIMITS: &str = "a shard keeps its history for `retention_ms`, but shortens that to as little as 30 s \
+     when overwrites of any of its keys make the history larger than its data";
 
 /// Explains why changes after `from` may have been made in another cluster, if that is so.
 pub fn missing_history(map: &ClusterMap, keys: &KeyRange, from: Timestamp) -> Option<String> {

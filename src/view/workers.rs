@@ -79,6 +79,7 @@ impl WorkerView {
         let (node, duration) = (NodeId(self.node), short_duration(self.for_ms));
         let text = match (self.kind.as_str(), self.state) {
             ("owner", "stopped") => format!("{} needs an owner", escape::value(self.subject.as_bytes())),
+            ("feed", "stopped") => format!("{task} is broken"),
             (_, "stopped") => format!("{task} has stopped"),
             // The records of the backups have more detail, and give their own warnings.
             ("backup schedule" | "backup log", _) => return None,
@@ -90,6 +91,10 @@ impl WorkerView {
             _ => return None,
         };
         let hint = match self.kind.as_str() {
+            "feed" if self.state == "lagging" => {
+                "run its consumer before it breaks; see nomad feed ls".to_owned()
+            }
+            "feed" => "nomad feed ls".to_owned(),
             "view" => "nomad view ls".to_owned(),
             "job" if !self.subject.is_empty() => format!("nomad job show {}", self.subject),
             "owner" => format!("nomad user assign USER {}", self.subject),

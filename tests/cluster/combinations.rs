@@ -12,6 +12,8 @@
 //! Each comparison covers the whole state ([`state::State`]), not only the target. Whenever a reply says that nothing was
 //! changed, by its type or in its text, the state must equal the state before. Pages have four rows.
 //!
+//! No operation may remove a feed or copy it to another cluster, and the changes that a feed holds must lead to its keys.
+//!
 //! ## Adding to the test
 //!
 //! - **A kind of state** is one entry of [`kinds::KINDS`], with the steps that create it under an unused prefix. All

@@ -54,6 +54,7 @@ mod messages;
 mod metrics;
 mod migration;
 mod model;
+mod named_feeds;
 mod node;
 mod outbox;
 mod overload;

@@ -41,10 +41,15 @@ async fn start(world: &World) -> (Client, String) {
     world.services.replace(Services { views: true, backups: Some(open), ..Services::default() });
     world.bootstrap().await;
     let root = restricted_client(world, "root", &Verb::ALL.map(|verb| (verb.name(), ""))).await;
-    let credential = CredentialRecord { id: "00".to_owned(), user: "root".to_owned(), ..Default::default() };
+    register_credential(world, "root").await;
+    (root, location)
+}
+
+/// A change of users is refused unless an administrator keeps a credential.
+pub async fn register_credential(world: &World, user: &str) {
+    let credential = CredentialRecord { id: "00".to_owned(), user: user.to_owned(), ..Default::default() };
     let key = SystemKey::Credential(credential.id.clone());
     world.machine(0).node().requests.metadata.write(&key, &credential, None).await.unwrap();
-    (root, location)
 }
 
 async fn send(client: &Client, body: Body) -> Result<(), Error> {

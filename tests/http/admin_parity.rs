@@ -40,6 +40,16 @@ $ config reset split_bytes
 = 0 200
 ? config/split_bytes not "value":1073741824
 
+$ feed create orders --prefix order/ --keep 1h
+> POST /feeds {"name":"orders","prefix":"order/","keep_ms":3600000}
+= 0 200
+? feeds "keep_ms":3600000
+
+$ feed rm orders
+> DELETE /feeds?name=orders
+= 0 200
+? feeds not orders
+
 $ upgrade hold
 > POST /upgrade/hold
 = 0 200

@@ -187,6 +187,9 @@ async fn keys_and_history_expire() {
     assert!(ts(&http.get(&format!("/v1/changes?from={start}")).await.problem(410, "too_old")["at"]) > start);
     let request = proto::ChangesRequest { after: start, ..Default::default() };
     http.call::<proto::ChangesResponse>("Kv/Changes", &request).await.unwrap_err().expect(11, "too_old");
+    let problem = http.get(&format!("/v1/changes?from={start}")).await.problem(410, "too_old");
+    assert!(problem["detail"].as_str().unwrap().contains("overwrites"), "{problem}");
+    assert!(problem["try"].as_str().unwrap().contains("nomad feed"), "{problem}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

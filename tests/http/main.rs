@@ -14,6 +14,7 @@ mod classes;
 mod everyday_calls;
 mod exact_undo;
 mod collections;
+mod feeds;
 mod graph;
 mod graphql;
 mod grpc;

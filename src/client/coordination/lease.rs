@@ -159,12 +159,12 @@ impl Client {
                 _ => continue,
             };
             let message = fill(CLASS_FORBIDS, &[&span.owner.prefix.escape_ascii(), &option]);
-            return Err(self.0.refusal_by_class(message));
+            return Err(self.0.refusal(message));
         }
         Ok(())
     }
 
     pub(crate) fn check_argument<T>(&self, checked: Result<T, ArgumentError>) -> Result<T, Error> {
-        checked.map_err(|error| self.0.refusal_by_class(error.to_string()))
+        checked.map_err(|error| self.0.refusal(error.to_string()))
     }
 }

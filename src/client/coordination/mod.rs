@@ -1,6 +1,7 @@
-//! Features that follow or hold keys over time: watches, caches, leases, locks and registrations.
+//! Features that follow or hold keys over time: watches, feeds, caches, leases, locks and registrations.
 
 pub(super) mod watch;
+pub(super) mod feed;
 pub(super) mod cache;
 pub(super) mod lease;
 pub(super) mod lock;

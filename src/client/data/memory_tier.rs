@@ -126,13 +126,13 @@ impl Cluster {
             covered_upto = span.range.end.as_ref().unwrap_or(covered_upto);
         }
         match prefix.filter(|_| range.end.as_ref().is_some_and(|end| end <= covered_upto)) {
-            Some(prefix) => Err(self.refusal_by_class(unsupported(what, prefix))),
+            Some(prefix) => Err(self.refusal(unsupported(what, prefix))),
             None => Ok(()),
         }
     }
 
-    /// The error for a request that the classes, as the nearest member has reported them, do not allow.
-    pub(crate) fn refusal_by_class(&self, message: String) -> Error {
+    /// The error for a request that the metadata, as the nearest member has reported it, does not allow.
+    pub(crate) fn refusal(&self, message: String) -> Error {
         let node = self.nearest_member().unwrap_or(NodeId(0));
         Error::Invalid(Cause::Failure { node, code: FailureCode::FailureInvalid, message })
     }
@@ -150,7 +150,7 @@ impl Cluster {
             let classes = self.classes();
             let prefix =
                 classes.find(&Key::from_internal(operations[0].key.clone())?).map(|it| &it.prefix[..]);
-            return Err(self.refusal_by_class(unsupported("transactions", prefix.unwrap_or_default())));
+            return Err(self.refusal(unsupported("transactions", prefix.unwrap_or_default())));
         }
         let executed = match operations {
             // A write with an identity from a gateway's caller needs its own request.

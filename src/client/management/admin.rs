@@ -15,10 +15,10 @@ use nodenomad_net::compile_once;
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
-    DigestReply, DigestRequest, HistoryReply, HistoryRequest, KeySpace, MapReply, MapRequest, MonitorReply,
-    MonitorRequest, NodeEvidence, Reply, RequestOrigin, SchemaRequest, StatusReply, StatusRequest,
-    StopEvidence, ViewRequest, WorkerStatus, WorkersRequest, access_request, admin_request, history_request,
-    reply, request, schema_request, view_request,
+    DigestReply, DigestRequest, FeedRequest, HistoryReply, HistoryRequest, KeySpace, MapReply, MapRequest,
+    MonitorReply, MonitorRequest, NodeEvidence, Reply, RequestOrigin, SchemaRequest, StatusReply,
+    StatusRequest, StopEvidence, ViewRequest, WorkerStatus, WorkersRequest, access_request, admin_request,
+    feed_request, history_request, reply, request, schema_request, view_request,
 };
 use tokio::time::Instant;
 
@@ -313,14 +313,18 @@ impl Client {
             admin_request::Body::Schema(SchemaRequest { body: Some(schema_request::Body::Get(_)) }) => {
                 RetryKind::Read
             }
-            // A change of a schema or a view is idempotent, but a timeout leaves its outcome unknown.
+            // A change of a schema, a view or a feed is idempotent, but a timeout leaves its outcome unknown.
             admin_request::Body::Schema(_) => RetryKind::Write,
             admin_request::Body::View(ViewRequest {
                 body: Some(view_request::Body::Create(_) | view_request::Body::Drop(_)),
             }) => RetryKind::Write,
+            admin_request::Body::Feed(FeedRequest {
+                body: Some(feed_request::Body::Create(_) | feed_request::Body::Remove(_)),
+            }) => RetryKind::Write,
             // These requests are idempotent.
             admin_request::Body::Backup(_)
             | admin_request::Body::View(_)
+            | admin_request::Body::Feed(_)
             | admin_request::Body::SecretRotate(_)
             | admin_request::Body::ScriptLoad(_)
             | admin_request::Body::ScriptFlush(_) => RetryKind::Read,

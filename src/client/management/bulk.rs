@@ -56,7 +56,7 @@ impl Client {
     /// Returns [`Error::Invalid`] with this reason, for a write that a node would refuse.
     #[doc(hidden)]
     pub fn refusal(&self, reason: String) -> Error {
-        self.0.refusal_by_class(reason)
+        self.0.refusal(reason)
     }
 
     fn denial(&self, message: String) -> Error {

@@ -100,7 +100,7 @@ impl Client {
         let involves_memory = self.check_tier_change(&change, &before).await?;
         let warning = match self.check_available_change(&change, &before).await {
             Ok(UnfitKeys { stream: Some(name), .. }) => {
-                return Err(self.0.refusal_by_class(format!(
+                return Err(self.0.refusal(format!(
                     "the stream `{}` has consumer groups, which do not work with writes=available; give the stream its \
                      own class, or remove its groups with XGROUP DESTROY",
                     name.escape_ascii()

@@ -129,7 +129,7 @@ impl Client {
     }
 
     fn has_keys(&self, change: &ClassChange) -> Error {
-        self.0.refusal_by_class(format!(
+        self.0.refusal(format!(
             "the prefix `{}` has keys on disk, which cannot move to the memory tier; delete them, or pass --discard",
             change.prefix.escape_ascii()
         ))

@@ -3,13 +3,14 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
-use nodenomad_client::{Change, ChangeKind, ChangeSet};
+use nodenomad_client::{Change, ChangeKind, Client, Error};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_view::escape::{self, AsText, JsonKey, JsonRow};
-use nodenomad_view::watch::missing_history;
+use nodenomad_view::watch::{HISTORY_LIMITS, missing_history};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
@@ -33,8 +34,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// On a pipe, or with -o jsonl, each line is {"change": "put", "key", "value", "ts_text"}; `change` can also
 /// be `deleted` or `expired`. "more": true means that the next line has the same timestamp, because one write
 /// or transaction made both changes. To resume later, pass the `ts_text` of the last line without "more" to
-/// --from. You can resume from any point in the retained history, which is 5 minutes unless `retention_ms` is
-/// changed. The exit code is 1 if --from is older than the retained history or than the cluster.
+/// --from. You can resume from any point in the retained history: 5 minutes unless `retention_ms` is changed,
+/// but as little as 30 s on a shard with many overwrites. A feed keeps its position for longer; see nomad feed.
+/// The exit code is 1 if --from is older than the retained history or than the cluster.
 #[derive(Debug, clap::Args)]
 pub struct Watch {
     /// Key to watch
@@ -56,6 +58,10 @@ pub struct Watch {
     /// Exit after this many changes. Changes that share a timestamp are always printed together
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
+
+    /// Also print the value that each key had before its change: "previous", which is null for a new key
+    #[arg(long)]
+    previous: bool,
 
     /// Every 10 s, also print the timestamp up to which all changes were delivered, for use with --from:
     /// {"told_text"}
@@ -93,7 +99,7 @@ impl Watch {
         let mut printer = Printer::new(&ui);
         let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut remaining, mut is_warned) = (self.limit, false);
+        let mut remaining = self.limit;
         let mut stdout_closed = std::pin::pin!(stdio::stdout_closed());
         while remaining != Some(0) {
             let set = tokio::select! {
@@ -107,14 +113,14 @@ impl Watch {
             };
             match set.unwrap_or_else(|| unreachable!("a watch stream ends only after an error")) {
                 Ok(set) => {
-                    is_warned = false;
                     remaining = remaining.map(|remaining| remaining.saturating_sub(set.changes.len() as u64));
-                    printer.print_changes(&set)?;
+                    printer.print_changes(&set.changes, self.previous.then_some(&client)).await?;
                 }
-                Err(error) if error.retryable() => {
-                    if !std::mem::replace(&mut is_warned, true) {
-                        ui.warn(&format!("the watch was interrupted; retrying: {}", error.cause()));
-                    }
+                Err(error) if error.retryable() => printer.warn_of_retry(&ui, &error),
+                Err(error @ Error::TooOld(_)) => {
+                    return Err(with_history_hint(
+                        Failure::from_client(what(), &error).because(HISTORY_LIMITS),
+                    ));
                 }
                 Err(error) => return Err(with_history_hint(Failure::from_client(what(), &error))),
             }
@@ -136,15 +142,17 @@ impl Watch {
 /// Adds a hint if the requested history is no longer available.
 fn with_history_hint(failure: Failure) -> Failure {
     match failure.exit {
-        Exit::No => failure.hint("omit --from; use nomad range to read the current data"),
+        Exit::No => failure
+            .hint("omit --from; use nomad range to read the current data, and nomad feed to keep a position"),
         _ => failure,
     }
 }
 
 /// Prints changes as they arrive.
-struct Printer {
+pub struct Printer {
     out: StdoutWriter,
     format: Format,
+    is_warned: bool,
 }
 
 /// A change as JSON.
@@ -153,8 +161,17 @@ struct JsonChange {
     change: &'static str,
     #[serde(flatten)]
     what: JsonPayload,
+    #[serde(flatten)]
+    previous: Option<JsonPrevious>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     more: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum JsonPrevious {
+    Previous(Option<String>),
+    PreviousB64(String),
 }
 
 #[derive(Serialize)]
@@ -170,18 +187,43 @@ enum JsonPayload {
 }
 
 impl Printer {
-    fn new(ui: &Ui) -> Printer {
-        Printer { out: ui.out(), format: ui.stream_format() }
+    pub fn new(ui: &Ui) -> Printer {
+        Printer { out: ui.out(), format: ui.stream_format(), is_warned: false }
     }
 
-    fn print_changes(&mut self, set: &ChangeSet) -> Result<(), Failure> {
-        for (n, change) in set.changes.iter().enumerate() {
-            let line = match self.format {
-                Format::Table | Format::Csv | Format::CsvRaw => row(change).into_bytes(),
-                Format::Raw => raw(change),
-                Format::Json | Format::Jsonl => {
-                    json(&JsonChange::new(change, n + 1 < set.changes.len()), false).into_bytes()
+    /// Warns once per interruption.
+    pub fn warn_of_retry(&mut self, ui: &Ui, error: &Error) {
+        if !std::mem::replace(&mut self.is_warned, true) {
+            ui.warn(&format!("the watch was interrupted; retrying: {}", error.cause()));
+        }
+    }
+
+    /// With `previous_from`, reads and prints the previous values too.
+    pub async fn print_changes(
+        &mut self,
+        changes: &[Change],
+        previous_from: Option<&Client>,
+    ) -> Result<(), Failure> {
+        /// Limits the memory for previous values, whose size is not known in advance.
+        const PREVIOUS_AT_ONCE: usize = 64;
+        self.is_warned = false;
+        let mut previous = Vec::new();
+        for (n, change) in changes.iter().enumerate() {
+            if let Some(client) = previous_from.filter(|_| n % PREVIOUS_AT_ONCE == 0) {
+                let read = client.previous_values(&changes[n..changes.len().min(n + PREVIOUS_AT_ONCE)]).await;
+                previous = read.or_fail(|| "cannot read the previous values".to_owned())?;
+            }
+            let line = match (self.format, previous.get(n % PREVIOUS_AT_ONCE)) {
+                (Format::Json | Format::Jsonl, previous) => {
+                    let more = changes.get(n + 1).is_some_and(|next| next.stamp == change.stamp);
+                    let previous = previous.map(|value| JsonPrevious::new(value.as_ref()));
+                    json(&JsonChange { previous, ..JsonChange::new(change, more) }, false).into_bytes()
                 }
+                (Format::Raw, _) => raw(change),
+                (_, Some(Some(value))) => {
+                    format!("{}  (was {})", row(change), escape::cell(value)).into_bytes()
+                }
+                _ => row(change).into_bytes(),
             };
             self.out.write(&line)?;
             self.out.write(b"\n")?;
@@ -229,6 +271,15 @@ fn change_name(kind: &ChangeKind) -> &'static str {
     }
 }
 
+impl JsonPrevious {
+    fn new(value: Option<&Bytes>) -> JsonPrevious {
+        match value.map(|value| escape::text_or_b64(value)).unwrap_or_default() {
+            (_, Some(base64)) => JsonPrevious::PreviousB64(base64),
+            (text, None) => JsonPrevious::Previous(text),
+        }
+    }
+}
+
 impl JsonChange {
     fn new(change: &Change, more: bool) -> JsonChange {
         let (key, ts) = (change.key.name(), change.stamp);
@@ -240,7 +291,7 @@ impl JsonChange {
                 JsonPayload::Gone { key: JsonKey::new(key), ts, ts_text: AsText(ts) }
             }
         };
-        JsonChange { change: change_name(&change.kind), what, more }
+        JsonChange { change: change_name(&change.kind), what, previous: None, more }
     }
 }
 
@@ -254,6 +305,11 @@ mod tests {
         let put = change(ChangeKind::Put { value: "vÿ".into(), expires_at_ms: None });
         let text = json(&JsonChange::new(&put, true), false);
         assert_eq!(text, r#"{"change":"put","key":"a","value":"vÿ","ts":7,"ts_text":"7","more":true}"#);
+        let previous = Some(JsonPrevious::new(None));
+        assert!(
+            json(&JsonChange { previous, ..JsonChange::new(&put, false) }, false)
+                .ends_with(r#","previous":null}"#)
+        );
         let gone = json(&JsonChange::new(&change(ChangeKind::Expired), false), false);
         assert_eq!(gone, r#"{"change":"expired","key":"a","ts":7,"ts_text":"7"}"#);
     }

@@ -199,6 +199,10 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
             Some("correct the value; nomad schema show NAME has the rules")
         }
         (client::Error::Invalid(_), Some(Reason::BoundExceeded)) => Some("nomad kv get KEY shows the number"),
+        (client::Error::Invalid(_), Some(Reason::FeedBroken)) => {
+            Some("remove the feed with nomad feed rm, create it again, and then read the current data")
+        }
+        (client::Error::Invalid(_), Some(Reason::FeedMoved)) => Some("follow the feed again"),
         (client::Error::Invalid(_), Some(Reason::HoldsCollection)) => {
             Some("nomad kv get KEY --elements prints the collection")
         }

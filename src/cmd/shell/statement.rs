@@ -31,6 +31,7 @@ const READ_ONLY: &[(&str, &str)] = &[
     ("config", "get history ls"),
     ("context", "ls"),
     ("debug", "slow"),
+    ("feed", "ls"),
     ("graph", "check export find ls neighbors path query stats traverse"),
     ("graph edge", "get"),
     ("graph vertex", "get"),

@@ -76,7 +76,7 @@ pub enum User {
     Assign {
         /// User name
         name: String,
-        /// view:NAME, backup-schedule or backup-log
+        /// view:NAME, feed:NAME, backup-schedule or backup-log
         work: String,
     },
     /// Issue a certificate for a user, as a context file

@@ -114,7 +114,7 @@ impl Code {
                 410,
                 Grpc::OutOfRange,
                 1,
-                "start again at a later timestamp; the setting retention_ms limits the history",
+                "start again at a later timestamp; retention_ms limits the history, and many overwrites shorten it",
             ),
             Code::ConditionFailed => (412, Grpc::FailedPrecondition, 1, "read the current state, then retry"),
             Code::TooLarge => (413, Grpc::ResourceExhausted, 2, "send or request less data at a time"),
@@ -242,6 +242,13 @@ impl Problem {
             && !self.is_outcome_unknown()
         {
             self.hint = format!("nomad job show {job}");
+        }
+        match reason {
+            Some(Reason::FeedBroken) => {
+                "remove the feed, create it again, and then read the current data".clone_into(&mut self.hint)
+            }
+            Some(Reason::FeedMoved) => "follow the feed again".clone_into(&mut self.hint),
+            _ => {}
         }
         self.reason = reason;
         self
@@ -424,6 +431,9 @@ fn code_of(error: &Error) -> Code {
         Error::Damaged(_) | Error::Internal(_) => Code::Internal,
         Error::Invalid(_) if error.reason() == Some(Reason::OlderRelease) => Code::ClusterVersion,
         Error::Invalid(_) if error.reason() == Some(Reason::ValueTooLarge) => Code::TooLarge,
+        Error::Invalid(_) if matches!(error.reason(), Some(Reason::FeedBroken | Reason::FeedMoved)) => {
+            Code::Refused
+        }
         Error::Invalid(cause) => match cause {
             Cause::Failure { code: FailureCode::FailureNotYet, .. } => Code::ClusterVersion,
             Cause::Failure { code: FailureCode::FailureTooLarge, .. }

@@ -173,6 +173,11 @@ impl ChangeStream {
         self.delivered
     }
 
+    /// Whether [`ChangeStream::next`] would return without waiting.
+    pub fn has_ready_set(&self) -> bool {
+        !self.backlog.is_empty() || self.queue.has_set_after(self.position)
+    }
+
     /// Returns the next event, or `None` at the end of a stream that does not follow. The first event is a progress
     /// report.
     ///

@@ -127,6 +127,12 @@ impl Queue {
         position >= state.complete_after && state.sets.is_empty()
     }
 
+    /// Whether [`Queue::pop`] would return a change set.
+    pub fn has_set_after(&self, position: Timestamp) -> bool {
+        let state = self.state.lock();
+        position >= state.complete_after && state.sets.back().is_some_and(|last| last.set.stamp > position)
+    }
+
     pub fn wake(&self) {
         self.changed.notify_one();
     }

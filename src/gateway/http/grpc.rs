@@ -12,7 +12,7 @@ use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use nodenomad_api::data::query::{QueryRun, parameters, warning_message};
 use nodenomad_api::data::read::{self, Scan};
 use nodenomad_api::data::write::{self, Written};
-use nodenomad_api::data::{batch, changes, collections, convert, coordination, pubsub, turns};
+use nodenomad_api::data::{batch, changes, collections, convert, coordination, feeds, pubsub, turns};
 use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, OrProblem, Problem};
@@ -50,10 +50,12 @@ const FEATURES: &[&str] = &[
     "count",
     "delete_prefix",
     "expire",
+    "feeds",
     "get_many",
     "gzip",
     "incr_ttl",
     "multiplex",
+    "previous_values",
     "skip_renewal",
 ];
 
@@ -85,6 +87,10 @@ pub fn router(host: &Host) -> Router {
         .route("/nomad.v1.Kv/Query", streaming(query))
         .route("/nomad.v1.Kv/GraphWrite", unary(write_graph))
         .route("/nomad.v1.Kv/Changes", streaming(changes::open))
+        .route("/nomad.v1.Kv/CreateFeed", unary(feeds::create))
+        .route("/nomad.v1.Kv/ListFeeds", unary(feeds::list))
+        .route("/nomad.v1.Kv/DeleteFeed", unary(feeds::delete))
+        .route("/nomad.v1.Kv/FollowFeed", streaming(feeds::follow))
         .route("/nomad.v1.Kv/Gateways", unary(gateways))
         .route("/nomad.v1.Coordination/AcquireLock", unary(coordination::acquire))
         .route("/nomad.v1.Coordination/RenewLock", unary(coordination::renew))

@@ -87,7 +87,7 @@ pub struct HandoverQuery {
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({"work": "backup-log"})))]
 pub struct Assignment {
-    /// `view:NAME`, `backup-schedule` or `backup-log`.
+    /// `view:NAME`, `feed:NAME`, `backup-schedule` or `backup-log`.
     work: String,
 }
 

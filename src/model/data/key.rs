@@ -26,6 +26,7 @@
 //! | `30` to `35`: available writes | see the module `keys` of the crate `nodenomad-outbox` |
 //! | `48`: Redis functions | see the module `function_store` of the crate `nodenomad-gateway` |
 //! | `60`: materialized views | see [`super::materialized`] |
+//! | `61`: positions of feeds | see [`crate::jobs::named_feed`] |
 //! | `70`, `71`: data jobs | see [`crate::jobs::data_job`] |
 
 use bytes::Bytes;

@@ -13,8 +13,8 @@
 //! **The backup log**, while it is enabled, holds history from its current position in the same way and
 //! within the same bounds.
 //!
-//! **Data jobs and history cuts** hold the history of their own shards, for an undo or a restore. A shard that
-//! approaches the bound drops these holds first, and permanently.
+//! **Data jobs, history cuts and named feeds** hold the history of their own shards, for an undo, a restore or a
+//! consumer. A shard that approaches the bound drops these holds first, and permanently.
 //!
 //! This module does not copy any data.
 
@@ -26,7 +26,7 @@ use prost::Message;
 use super::system::SystemKey;
 use crate::clock::time::Timestamp;
 use crate::data::key::KeyRange;
-use crate::shard::txn::{range_of, span_of};
+use crate::shard::txn::{COMMIT_LIMIT_MS, range_of, span_of};
 use crate::wire::{BackupDone, BackupLog, BackupSchedule, HoldRecord, RestoreRecord};
 
 /// Maximum lifetime of a hold that is not renewed, in milliseconds.
@@ -56,16 +56,17 @@ pub struct Holds {
     named: BTreeMap<String, HoldRecord>,
     log: Option<Timestamp>,
     undo: Arc<Vec<UndoHold>>,
+    feeds: Arc<Vec<UndoHold>>,
 }
 
-/// The history that a data job or a history cut needs.
+/// The history that a data job, a history cut or a feed needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct UndoHold {
     /// The oldest timestamp that must remain readable.
     pub since: Timestamp,
     /// When the hold ends, in milliseconds since 1970.
     pub until_ms: u64,
-    /// The keys. The hold also covers the meta shard.
+    /// The keys. The hold of a job or a cut also covers the meta shard.
     pub ranges: Vec<KeyRange>,
 }
 
@@ -124,30 +125,52 @@ impl Holds {
         self.undo = Arc::new(holds);
     }
 
-    /// Returns the holds of data jobs that cover a shard with this range.
+    /// Replaces the holds of named feeds.
+    pub fn set_feed_holds(&mut self, holds: Vec<UndoHold>) {
+        self.feeds = Arc::new(holds);
+    }
+
+    /// Returns the holds of named feeds that cover a shard with this range.
+    pub fn feed_holds<'a>(&'a self, shard: &'a KeyRange) -> impl Iterator<Item = &'a UndoHold> {
+        self.feeds.iter().filter(move |hold| hold.overlaps(shard))
+    }
+
+    /// Returns the holds that can make a shard with this range keep more history than its neighbors.
     pub fn undo_holds<'a>(&'a self, shard: &'a KeyRange, now_ms: u64) -> impl Iterator<Item = &'a UndoHold> {
-        let overlaps = |range: &KeyRange| range.contains(&shard.start) || shard.contains(&range.start);
-        let is_held = move |hold: &&UndoHold| shard.start.is_system() || hold.ranges.iter().any(overlaps);
+        let lagging = self.feed_holds(shard).filter(move |hold| hold.since.ms() + COMMIT_LIMIT_MS < now_ms);
+        self.job_holds(shard, now_ms).chain(lagging)
+    }
+
+    fn job_holds<'a>(&'a self, shard: &'a KeyRange, now_ms: u64) -> impl Iterator<Item = &'a UndoHold> {
+        let is_held = move |hold: &&UndoHold| shard.start.is_system() || hold.overlaps(shard);
         self.undo.iter().filter(move |hold| hold.until_ms > now_ms).filter(is_held)
     }
 
     /// Whether an undo or a restore may still need a [`crate::shard::delete_record`] of these keys.
     pub fn records_deletes(&self, keys: &KeyRange, now_ms: u64) -> bool {
-        !keys.start.is_system() && self.undo_holds(keys, now_ms).next().is_some()
+        !keys.start.is_system() && self.job_holds(keys, now_ms).next().is_some()
     }
 
-    /// Returns the highest watermark that the holds of data jobs allow a shard.
+    /// Returns the highest watermark that the holds of data jobs and feeds allow a shard.
     pub fn undo_limit(&self, shard: ShardHistory<'_>, now_ms: u64) -> Timestamp {
         // Discarded history is counted until it is compacted, so these holds must end well before those of backups.
         let limit = held_limit(shard.live_bytes);
         let limit = if self.since(now_ms).is_some() { limit / 4 * 3 } else { limit };
-        let intact = self.undo_holds(shard.range, now_ms).filter(|hold| shard.watermark <= hold.since);
+        let holds = self.job_holds(shard.range, now_ms).chain(self.feed_holds(shard.range));
+        let intact = holds.filter(|hold| shard.watermark <= hold.since);
         let oldest = intact.map(|hold| hold.since.previous()).min();
         oldest.filter(|_| shard.history_bytes <= limit).unwrap_or(Timestamp::MAX)
     }
 }
 
-fn held_limit(live_bytes: u64) -> u64 {
+impl UndoHold {
+    fn overlaps(&self, shard: &KeyRange) -> bool {
+        self.ranges.iter().any(|range| range.contains(&shard.start) || shard.contains(&range.start))
+    }
+}
+
+/// The most history that holds can make a shard keep.
+pub(crate) fn held_limit(live_bytes: u64) -> u64 {
     live_bytes.saturating_mul(HELD_MAX_TIMES).max(HELD_MAX_BYTES)
 }
 
@@ -258,6 +281,25 @@ mod tests {
         assert_eq!(all.holds.limit_watermark(Timestamp(9), 0, 0, 0), Timestamp(9));
         all.set(&name("a"), None).unwrap();
         assert_eq!(all.holds.since(0), Some(Timestamp(70)));
+    }
+
+    #[test]
+    fn a_feed_holds_only_its_own_shards_up_to_the_size_limit() {
+        let [own, other] = [b"a", b"b"].map(|prefix| KeyRange::with_prefix(prefix).unwrap());
+        let mut holds = Holds::default();
+        holds.set_feed_holds(vec![UndoHold {
+            since: Timestamp(50),
+            until_ms: u64::MAX,
+            ranges: vec![own.clone()],
+        }]);
+        let limit = |range: &KeyRange, history_bytes| {
+            holds.undo_limit(ShardHistory { range, watermark: Timestamp(9), live_bytes: 0, history_bytes }, 0)
+        };
+        assert_eq!(limit(&own, HELD_MAX_BYTES), Timestamp(49));
+        assert_eq!(limit(&own, HELD_MAX_BYTES + 1), Timestamp::MAX);
+        assert_eq!([limit(&other, 0), limit(&KeyRange::system(), 0)], [Timestamp::MAX; 2]);
+        assert!(!holds.records_deletes(&own, 2 * COMMIT_LIMIT_MS) && holds.since(0).is_none());
+        assert_eq!([0, 2 * COMMIT_LIMIT_MS].map(|now_ms| holds.undo_holds(&own, now_ms).count()), [0, 1]);
     }
 
     #[test]

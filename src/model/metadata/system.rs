@@ -24,6 +24,7 @@
 //! | `_/backups/schedule_hashes`, `_/backups/log_hashes` | the location of the schedule or log, if its user had the permission `access` |
 //! | `_/backups/schedule` | `BackupSchedule` |
 //! | `_/classes/<prefix>` | `ClassRecord`: the data class of a key prefix |
+//! | `_/feeds/<name>` | `FeedRecord`: a named feed |
 //! | `_/fence` | `FenceRecord`: the number of the latest change of the write rules, and the guarded prefixes |
 //! | `_/holds/<name>` | `HoldRecord`: protects history from garbage collection during a backup |
 //! | `_/jobs/<shard>` | `JobRecord`: the shard's placement change in progress (at most one) |
@@ -81,6 +82,7 @@ const LAST_RESTORE: &str = "_/backups/restored";
 const BACKUP_LOG: &str = "_/backups/log";
 const BACKUP_RUNS: &str = "_/backups/runs";
 const BACKUP_SCHEDULE: &str = "_/backups/schedule";
+const FEEDS: &str = "_/feeds/";
 const FENCE: &str = "_/fence";
 const HOLDS: &str = "_/holds/";
 const JOBS: &str = "_/jobs/";
@@ -138,6 +140,8 @@ pub enum SystemKey {
     Config(String),
     /// The most recent changes of settings.
     ConfigHistory,
+    /// The named feed with this name.
+    Feed(String),
     /// The state of the write fence.
     Fence,
     /// The state of automatic cluster formation.
@@ -288,6 +292,7 @@ impl SystemKey {
                 numbered(&format!("{SCHEMA_VERSIONS}{name}/"), *version)
             }
             SystemKey::Script(digest) => format!("{SCRIPTS}{digest}"),
+            SystemKey::Feed(name) => format!("{FEEDS}{name}"),
             SystemKey::Fence => FENCE.to_owned(),
             SystemKey::Formation => FORMATION.to_owned(),
             SystemKey::SealedCa => SEALED_CA.to_owned(),
@@ -343,6 +348,7 @@ impl SystemKey {
             _ if name.starts_with(NEXT) => Counter::from_name(&name[NEXT.len()..]).map(SystemKey::Next),
             _ if name.starts_with(HOLDS) => text(HOLDS).map(SystemKey::Hold),
             _ if name.starts_with(TOKENS) => text(TOKENS).map(SystemKey::Token),
+            _ if name.starts_with(FEEDS) => text(FEEDS).map(SystemKey::Feed),
             _ if name.starts_with(VIEWS) => text(VIEWS).map(SystemKey::View),
             _ if name.starts_with(USERS) => text(USERS).map(SystemKey::User),
             _ if name.starts_with(ROLES) => text(ROLES).map(SystemKey::Role),
@@ -501,6 +507,7 @@ mod tests {
             SystemKey::Access,
             SystemKey::User(name.to_owned()),
             SystemKey::View(name.to_owned()),
+            SystemKey::Feed(name.to_owned()),
             SystemKey::Role(name.to_owned()),
             SystemKey::Script(name.to_owned()),
             SystemKey::Credential(name.to_owned()),

@@ -43,6 +43,7 @@ pub(super) fn concerns_all_members(body: &Body) -> bool {
             | Body::ClassChange(_)
             | Body::Schema(_)
             | Body::View(_)
+            | Body::Feed(_)
             | Body::ScriptFlush(_)
             | Body::UpgradeOrder(_)
     )

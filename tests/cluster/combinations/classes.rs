@@ -4,7 +4,7 @@ use nodenomad_model::metadata::access::Verb::{Config, Read, Write};
 use nodenomad_model::metadata::class::{Evict, Storage, Writes};
 use nodenomad_net::wire::ClassChange;
 
-use super::kinds::{Kind, parse_class};
+use super::kinds::{KINDS, Kind, parse_class};
 use super::operation::{self, Call, Operation, Prepare, USUAL};
 use super::reply::Reply;
 use super::state::{State, Verdict, refuse_if};
@@ -51,7 +51,9 @@ pub const OPERATIONS: &[Operation] = &[
     },
     Operation {
         // The other kinds differ in nothing that a discard looks at, and each would need two splits.
-        targets: |kind| !kind.boundaries().is_empty() || kind.has_schema() || kind.is_view(),
+        targets: |kind| {
+            !kind.boundaries().is_empty() || kind.has_schema() || kind.is_view() || kind.has_feed()
+        },
         prepare: OWN_CLUSTERS,
         ..class_set!("ephemeral ttl=5h --discard", &[Config, Write])
     },
@@ -82,6 +84,7 @@ fn define(state: &mut State, prefix: &str, arguments: &str) -> Verdict {
     refuse_if(is_available && state.under(prefix).any(|(_, row)| row.has_consumer_groups()))?;
     refuse_if(is_indexed && (evicts || is_available))?;
     refuse_if(is_memory && (schema.is_some() || state.views.values().any(|view| view.source == prefix)))?;
+    refuse_if(is_memory && KINDS.iter().any(|kind| kind.prefix == prefix && kind.has_feed()))?;
     if is_memory != state.is_in_memory(0, prefix) {
         refuse_if(is_memory && !discard && !state.is_empty_under(prefix))?;
         state.remove_under(prefix);

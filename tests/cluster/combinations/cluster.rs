@@ -12,7 +12,9 @@ use futures_util::TryStreamExt;
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::KeyMapping;
-use nodenomad_client::{AcquireStep, BatchOperation, Client, Contender, Error, RangeQuery, StoredRow};
+use nodenomad_client::{
+    AcquireStep, BatchOperation, ChangeKind, Client, Contender, Error, RangeQuery, StoredRow,
+};
 use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::collection;
@@ -58,6 +60,8 @@ pub struct Cluster {
     /// Has the permissions of the last [`Cluster::grant`].
     pub user: Client,
     pub saved: Option<Saved>,
+    /// The prefixes of the feeds that were created in this cluster.
+    feeds: RefCell<Vec<Bytes>>,
     admin_redis: Mutex<RespConnection>,
     user_redis: Mutex<RespConnection>,
     /// The contents of the collections that were read so far.
@@ -89,6 +93,7 @@ impl Cluster {
             admin,
             user,
             saved: None,
+            feeds: RefCell::default(),
             admin_redis,
             user_redis,
             collections: RefCell::default(),
@@ -139,6 +144,11 @@ impl Cluster {
                     let query = ViewQuery::parse(&kinds::by_city(source)).unwrap();
                     let view = View::create(admin, &kinds::name_of(prefix), &query, prefix).await.unwrap();
                     view.wait_for(admin, None).await.unwrap();
+                }
+                Step::Feed => {
+                    let feed =
+                        admin.create_feed(&kinds::name_of(prefix), prefix.as_bytes(), None).await.unwrap();
+                    self.feeds.borrow_mut().push(feed.prefix);
                 }
                 Step::Graph(time) => self.write_ring(prefix, time).await,
                 Step::Contend(holder) => {
@@ -236,6 +246,7 @@ impl Cluster {
         let snapshot = admin.fresh_snapshot().await.unwrap();
         let all = snapshot.stored(KeyMapping::All.range().unwrap(), Timestamp::ZERO);
         let rows: Vec<StoredRow> = all.try_concat().await.unwrap();
+        Box::pin(self.check_feeds(&rows, snapshot.at())).await;
         for row in rows.iter().filter(|row| row.kind != RowKind::Page) {
             let found = match row.kind {
                 RowKind::Value => self.entry(row.value.as_ref().unwrap(), row.expires_at_ms),
@@ -264,6 +275,31 @@ impl Cluster {
             state.schemas.insert(prefix, schema);
         }
         state
+    }
+
+    /// Replays each feed up to the snapshot of `rows`. Only a recovery may break one.
+    async fn check_feeds(&self, rows: &[StoredRow], at: Timestamp) {
+        let feeds = self.admin.feeds().await.unwrap();
+        assert_eq!(feeds.iter().map(|feed| feed.prefix.clone()).collect::<Vec<_>>(), *self.feeds.borrow());
+        for feed in feeds {
+            if let Some(error) = &feed.error {
+                assert!(error.starts_with("a recovery"), "{feed:?}");
+                continue;
+            }
+            let (keys, mut replayed) = (KeyRange::with_prefix(&feed.prefix).unwrap(), BTreeMap::new());
+            let mut sets = self.admin.watch_until(keys.clone(), feed.position, at);
+            while let Some(set) = sets.try_next().await.unwrap() {
+                for change in set.changes {
+                    match change.kind {
+                        ChangeKind::Deleted | ChangeKind::Expired => replayed.remove(&change.key),
+                        _ => replayed.insert(change.key, change.stamp),
+                    };
+                }
+            }
+            let stored = rows.iter().filter(|row| row.kind != RowKind::Page && keys.contains(&row.key));
+            let stored: BTreeMap<Key, Timestamp> = stored.map(|row| (row.key.clone(), row.stamp)).collect();
+            assert_eq!(replayed, stored, "the feed {} has missed a change", feed.name);
+        }
     }
 
     fn entry(&self, bytes: &Bytes, expires_at_ms: Option<u64>) -> Entry {

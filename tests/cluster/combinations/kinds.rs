@@ -35,6 +35,8 @@ pub enum Step {
     View(&'static str),
     /// Creates a graph unless it exists, and writes a ring whose edges are ordered by this time.
     Graph(u64),
+    /// Creates a feed of the prefix, which nothing consumes.
+    Feed,
     /// Takes or renews a lock as this holder, or joins its queue.
     Contend(&'static str),
 }
@@ -100,6 +102,7 @@ pub const KINDS: &[Kind] = &[
     Kind { changes: &[], ..rows("a view", "/n/", &[View("/m/")]) },
     Kind { changes: &[Graph(2)], ..rows("a graph", "/o/", &[Split("Vv2"), Graph(1)]) },
     rows("an empty prefix", "/p/", &[]),
+    rows("the keys of a feed", "/w/", &[Feed, Rows]),
 ];
 
 /// The number of documents of a kind. They fill three pages.
@@ -136,6 +139,10 @@ impl Kind {
 
     pub fn is_graph(&self) -> bool {
         self.setup.iter().any(|step| matches!(step, Graph(_)))
+    }
+
+    pub fn has_feed(&self) -> bool {
+        self.setup.iter().any(|step| matches!(step, Feed))
     }
 
     pub fn is_view(&self) -> bool {

@@ -72,7 +72,7 @@ pub async fn range(http: &Http, scan: &Scan) -> Listing {
 }
 
 pub async fn changes(http: &Http, range: &proto::KeyRange, after: u64) -> Vec<proto::ChangesResponse> {
-    let request = proto::ChangesRequest { range: Some(range.clone()), after, once: true };
+    let request = proto::ChangesRequest { range: Some(range.clone()), after, once: true, previous: false };
     let messages = http.call_streaming::<proto::ChangesResponse>("Kv/Changes", &request).await.unwrap();
     let mut messages = messages.collect().await.unwrap();
     assert!(messages[0].changes.is_empty() && messages.is_sorted_by_key(|message| message.ts));

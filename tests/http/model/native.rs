@@ -109,7 +109,7 @@ pub async fn changes(client: &Client, range: &proto::KeyRange, after: u64) -> Ve
             ChangeKind::Deleted => (proto::ChangeKind::Deleted, Bytes::new(), 0),
             other => panic!("{other:?}"),
         };
-        proto::Change { key: change.key.to_name(), kind: kind.into(), value, expires_at_ms }
+        proto::Change { key: change.key.to_name(), kind: kind.into(), value, expires_at_ms, previous: None }
     };
     let sets = client.watch_until(key_range(range), Timestamp(after), now).map_ok(|set| {
         proto::ChangesResponse { ts: set.stamp.0, changes: set.changes.into_iter().map(change).collect() }

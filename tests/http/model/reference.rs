@@ -76,6 +76,7 @@ impl Reference {
                 let kind = if row.is_some() { ChangeKind::Put } else { ChangeKind::Deleted }.into();
                 let Row { value, expires_at_ms, .. } = row.clone().unwrap_or_default();
                 sets.entry(*ts).or_default().push(proto::Change {
+                    previous: None,
                     key: key.clone(),
                     kind,
                     value,

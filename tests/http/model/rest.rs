@@ -236,6 +236,7 @@ pub async fn lines(http: &Http, scan: &Scan) -> Listing {
 /// Returns the next change set, or `None` after the `end` event.
 pub async fn next_changes(stream: &mut Streaming) -> Option<proto::ChangesResponse> {
     let change = |object: &Value| proto::Change {
+        previous: None,
         key: member(object, "key").unwrap(),
         kind: match object["change"].as_str() {
             Some("put") => proto::ChangeKind::Put.into(),

@@ -29,6 +29,7 @@ mod migrations;
 mod jobs;
 mod backups;
 mod history;
+mod feeds;
 mod graphs;
 mod command_line;
 
@@ -91,6 +92,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Data", data::rows()),
         ("Data classes", classes::rows()),
         ("Client library", client::rows()),
+        ("Feeds", feeds::rows()),
         ("Locks and registrations", locks::rows()),
         ("Node", node::rows()),
         ("Admission control and diagnostics", requests::rows()),

@@ -1,7 +1,7 @@
 //! Validation of the public messages, and their conversion to the internal ones.
 
 use bytes::Bytes;
-use nodenomad_client::{FoundRow, Value};
+use nodenomad_client::{FeedCursor, FoundRow, Value};
 use nodenomad_model::data::key::{KEY_MAX_BYTES, Key, KeyError, KeyRange, VALUE_MAX_BYTES};
 use nodenomad_model::data::row::RowKind;
 use nodenomad_model::reason::Reason;
@@ -110,6 +110,27 @@ pub fn transaction(request: &proto::TxnRequest) -> Result<wire::Transaction, Pro
             return Err(problem);
         }
     }
+    if request.advance.is_empty() { Ok(transaction) } else { with_advance(transaction, &request.advance) }
+}
+
+/// Makes a transaction depend on the position row of a feed, and adds the write of that row as its last operation.
+fn with_advance(mut transaction: wire::Transaction, cursor: &str) -> Result<wire::Transaction, Problem> {
+    let cursor = FeedCursor::parse(cursor)
+        .ok_or_else(|| Problem::invalid("`advance` is not the cursor of a batch"))?;
+    if !(transaction.conditions.is_empty() && transaction.otherwise.is_empty()) {
+        return Err(Problem::invalid(
+            "a transaction with `advance` cannot have conditions or a second branch",
+        ));
+    }
+    let kind = Some(
+        cursor.before().cloned().map_or(wire::condition::Kind::Absent(true), wire::condition::Kind::Value),
+    );
+    let on_row =
+        |condition, change| wire::Operation { key: cursor.key().to_bytes(), condition, change: Some(change) };
+    transaction.conditions.push(on_row(Some(wire::Condition { kind }), Change::Check(wire::Check {})));
+    transaction
+        .then
+        .push(on_row(None, Change::Put(wire::Put { value: cursor.after(), ..Default::default() })));
     Ok(transaction)
 }
 

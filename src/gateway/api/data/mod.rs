@@ -13,5 +13,6 @@ pub mod idempotent;
 pub mod batch;
 pub mod collections;
 pub mod changes;
+pub mod feeds;
 pub mod coordination;
 pub mod pubsub;

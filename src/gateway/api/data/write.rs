@@ -19,7 +19,7 @@ use nodenomad_model::data::collection;
 use nodenomad_model::data::key::Key;
 use nodenomad_model::data::row::RowKind;
 use nodenomad_model::metadata::access::Verb;
-use nodenomad_model::reason::{ACCEPTED, Reason};
+use nodenomad_model::reason::{ACCEPTED, FEED_MOVED, Reason};
 use nodenomad_model::shard::dedup::WINDOW_MAX;
 use nodenomad_model::shard::txn::span_of;
 use nodenomad_model::wire::{self, ReadSetEntry, read_set_entry};
@@ -235,7 +235,14 @@ pub async fn txn(call: &Call, request: proto::TxnRequest) -> Result<proto::TxnRe
             turns::with_ticket(write_problem(CANNOT_COMMIT, &error, request.id), &attempts, &request)
         })?;
     };
-    let Committed { stamp, otherwise, results } = committed;
+    let Committed { stamp, otherwise, mut results } = committed;
+    if !request.advance.is_empty() {
+        if otherwise {
+            let moved = call.client().refusal(FEED_MOVED.to_owned());
+            return Err(write_problem(CANNOT_COMMIT, &moved, request.id));
+        }
+        results.as_mut().and_then(Vec::pop);
+    }
     let branch = if otherwise { &request.otherwise } else { &request.then };
     // The transaction has committed, so a failure to obtain its results must not become an error.
     let results = match results.filter(|results| results.len() == branch.len()) {

@@ -12,7 +12,8 @@ use utoipa::IntoParams;
 
 use super::row::{Entry, key_range, with_fresh_timestamp};
 use nodenomad_api::data::{changes as feed, convert};
-use nodenomad_api::json::{Base64, Text, either};
+use nodenomad_api::grpc::Messages;
+use nodenomad_api::json::{Base64, Text, either, text_or_base64};
 use nodenomad_api::proto::{self, ChangeKind};
 use nodenomad_api::{Call, Problem, Query, Ts};
 
@@ -42,10 +43,12 @@ pub struct ChangesParameters {
     /// With `false`, the stream ends after the changes that were acknowledged before the request.
     #[param(example = false)]
     follow: Option<bool>,
+    /// Adds `previous` or `previous_b64` to each change: the key's value before it, or null.
+    previous: Option<bool>,
 }
 
 #[derive(Serialize)]
-struct ChangeSet {
+pub(super) struct ChangeSet {
     ts: Ts,
     changes: Vec<Change>,
 }
@@ -55,6 +58,16 @@ struct Change {
     change: &'static str,
     #[serde(flatten)]
     entry: Entry,
+    #[serde(flatten)]
+    previous: Option<Previous>,
+}
+
+#[derive(Serialize)]
+enum Previous {
+    #[serde(rename = "previous")]
+    Text(Option<Text>),
+    #[serde(rename = "previous_b64")]
+    Base64(Base64),
 }
 
 /// Watch a key or a range of keys
@@ -99,40 +112,60 @@ pub async fn changes(
     });
     let (keys, after) =
         (convert::range(Some(&range))?, resumed.transpose()?.or(query.from).map_or(0, |ts| ts.0));
-    let request = proto::ChangesRequest { range: Some(range), after, once: query.follow == Some(false) };
+    let (once, previous) = (query.follow == Some(false), query.previous == Some(true));
+    let request = proto::ChangesRequest { range: Some(range), after, once, previous };
     let skipped = super::headers::skipped(&call, &keys);
     let messages = match feed::open(call.clone(), request).await {
         Ok(messages) => messages,
         Err(problem) => return Err(with_fresh_timestamp(&call, keys, problem).await),
     };
-    let events = stream::unfold(Some((messages, call)), |state| async move {
+    Ok((skipped, event_stream(call, messages, message_event)).into_response())
+}
+
+/// Sends each message as an event, and then an `error` or an `end` event.
+pub(super) fn event_stream<M: Send + 'static>(
+    call: Call,
+    messages: Messages<M>,
+    to_event: fn(M) -> Vec<u8>,
+) -> Response {
+    let events = stream::unfold(Some((messages, call)), move |state| async move {
         let (mut messages, call) = state?;
         Some(match messages.next().await {
-            Some(Ok(message)) => (message_event(message), Some((messages, call))),
+            Some(Ok(message)) => (to_event(message), Some((messages, call))),
             Some(Err(problem)) => (event("error", None, &problem.to_json(call.request_id())), None),
             None => (event("end", None, &json!({})), None),
         })
     });
     // Without the second header, nginx buffers the events.
     let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
-    Ok((headers, skipped, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
+    (headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response()
 }
 
 fn message_event(message: proto::ChangesResponse) -> Vec<u8> {
     let ts = Ts(message.ts);
-    if message.changes.is_empty() {
-        return event("settled", Some(ts), &json!({ "ts": ts }));
+    match message.changes.is_empty() {
+        true => event("settled", Some(ts), &json!({ "ts": ts })),
+        false => event("changes", Some(ts), &ChangeSet::from(message)),
     }
-    let change = |change: proto::Change| {
-        let (name, value) = match change.kind() {
-            ChangeKind::Put => ("put", Some(change.value)),
-            ChangeKind::Deleted => ("deleted", None),
-            ChangeKind::Expired => ("expired", None),
-            ChangeKind::Collection | ChangeKind::Unspecified => ("collection", None),
+}
+
+impl From<proto::ChangesResponse> for ChangeSet {
+    fn from(message: proto::ChangesResponse) -> ChangeSet {
+        let change = |change: proto::Change| {
+            let (name, value) = match change.kind() {
+                ChangeKind::Put => ("put", Some(change.value)),
+                ChangeKind::Deleted => ("deleted", None),
+                ChangeKind::Expired => ("expired", None),
+                ChangeKind::Collection | ChangeKind::Unspecified => ("collection", None),
+            };
+            let previous = change.previous.map(|it| match it.value.map(text_or_base64).unwrap_or_default() {
+                (_, Some(base64)) => Previous::Base64(base64),
+                (text, None) => Previous::Text(text),
+            });
+            Change { change: name, entry: Entry::new(change.key, value, change.expires_at_ms), previous }
         };
-        Change { change: name, entry: Entry::new(change.key, value, change.expires_at_ms) }
-    };
-    event("changes", Some(ts), &ChangeSet { ts, changes: message.changes.into_iter().map(change).collect() })
+        ChangeSet { ts: Ts(message.ts), changes: message.changes.into_iter().map(change).collect() }
+    }
 }
 
 /// JSON escapes line breaks, so a value cannot end the event or forge another.

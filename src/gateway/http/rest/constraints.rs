@@ -5,6 +5,7 @@
 
 use nodenomad_client::TRANSACTION_KEYS_MAX;
 use nodenomad_model::data::key::KEY_MAX_BYTES;
+use nodenomad_model::jobs::named_feed::{KEEP_MAX_MS, KEEP_MIN_MS};
 use nodenomad_model::requests::lock;
 use serde_json::{Map, Value, json};
 
@@ -59,6 +60,9 @@ fn add_to_bodies(schemas: &mut Value) {
     make_unsigned(&mut schemas["Increment"]["properties"]["ttl_ms"]);
     schemas["KeySelection"]["oneOf"] = exactly_one(&["keys", "keys_b64"]);
     schemas["PrefixDeletion"]["oneOf"] = exactly_one(&PREFIX);
+    schemas["FeedDefinition"]["oneOf"] = exactly_one(&PREFIX);
+    schemas["FeedDefinition"]["properties"]["keep_ms"]["minimum"] = KEEP_MIN_MS.into();
+    schemas["FeedDefinition"]["properties"]["keep_ms"]["maximum"] = KEEP_MAX_MS.into();
     let ttl_changes = exactly_one(&["ttl_ms", "persist"]);
     schemas["TtlChange"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": ttl_changes }]);
     make_unsigned(&mut schemas["TtlChange"]["properties"]["ttl_ms"]);

@@ -14,6 +14,7 @@ mod collections;
 mod browse;
 mod query;
 mod changes;
+mod feeds;
 mod coordination;
 mod pubsub;
 mod batch;
@@ -55,5 +56,6 @@ pub(super) fn router() -> OpenApiRouter {
         .routes(routes!(session::log_in, session::log_out))
         .merge(graph::router())
         .merge(coordination::router())
+        .merge(feeds::router())
         .routes(routes!(graphql::graphql))
 }

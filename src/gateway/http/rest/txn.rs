@@ -41,6 +41,10 @@ pub struct Transaction {
     /// What the client read at `at`, including keys that did not exist.
     #[serde(default, deserialize_with = "bounded")]
     reads: Vec<Read>,
+    /// The `cursor` of a batch from `/v1/feeds/follow`, which the commit marks as consumed. It excludes `if` and `else`.
+    /// Unless the feed is at the start of that batch, the request fails with status 409 and the reason `feed_moved`.
+    #[schema(pattern = "^([0-9a-f]{2}){17,}$")]
+    advance: Option<String>,
     /// The ticket with which the snapshot was taken. The request ends that turn, even if it has no operations.
     ticket: Option<Base64>,
 }
@@ -214,6 +218,9 @@ pub async fn snapshot(
 
 impl Transaction {
     fn into_proto(self) -> Result<proto::TxnRequest, Problem> {
+        if self.advance.as_deref() == Some("") {
+            return Err(Problem::invalid("`advance` is not the cursor of a batch"));
+        }
         Ok(proto::TxnRequest {
             conditions: self.conditions.into_iter().map(Condition::into_proto).collect::<Result<_, _>>()?,
             then: self.then.into_iter().map(Operation::into_proto).collect::<Result<_, _>>()?,
@@ -221,6 +228,7 @@ impl Transaction {
             at: self.at.map_or(0, |at| at.0),
             reads: self.reads.into_iter().map(Read::into_proto).collect::<Result<_, _>>()?,
             id: None,
+            advance: self.advance.unwrap_or_default(),
             ticket: self.ticket.map(|ticket| ticket.0).unwrap_or_default(),
         })
     }

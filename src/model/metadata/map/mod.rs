@@ -286,6 +286,7 @@ impl ShardMap {
                 | SystemKey::Role(_)
                 | SystemKey::Script(_)
                 | SystemKey::View(_)
+                | SystemKey::Feed(_)
                 | SystemKey::Hold(_)
                 | SystemKey::BackupSchedule
                 | SystemKey::BackupLog

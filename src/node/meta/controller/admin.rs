@@ -129,6 +129,9 @@ impl Controller {
                 Body::View(view) => {
                     Box::pin(self.view_request(view, Some(user).filter(|_| !is_member), caller.job)).await
                 }
+                Body::Feed(feed) => {
+                    Box::pin(self.feed_request(feed, Some(user).filter(|_| !is_member))).await
+                }
                 Body::MetaGet(get) => self.meta_get(get),
                 Body::MigrationBegin(begin) => self.migration_begin(begin, user).await,
                 Body::MigrationOrder(order) => self.migration_order(order, user).await,

@@ -1,5 +1,5 @@
 //! Computes the garbage collection watermark that a leader puts into its entries, from the retention rules
-//! ([`nodenomad_model::shard::retention`]), the holds of backups and jobs, and the change feed requests in progress.
+//! ([`nodenomad_model::shard::retention`]), the holds of backups, jobs and feeds, and the change feed requests in progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,6 +35,19 @@ impl HistoryRetention {
     /// The timestamp up to which the history of `store` may be garbage-collected.
     pub fn watermark(&self, store: &Store, now_ms: u64) -> Timestamp {
         let stats = store.stats();
+        self.limited_by_holds(store, &stats, self.without_holds(store, &stats, now_ms), now_ms)
+    }
+
+    /// A lower bound of the history that `store` keeps only because of holds, if a feed has one of them.
+    pub fn held_bytes(&self, store: &Store, stats: &StoreStats, now_ms: u64) -> u64 {
+        let range = store.state(|state| state.range.clone());
+        if range.is_none_or(|range| self.holds.borrow().feed_holds(&range).next().is_none()) {
+            return 0;
+        }
+        store.history_bytes_up_to(self.without_holds(store, stats, now_ms)).min(stats.history_min_bytes)
+    }
+
+    fn without_holds(&self, store: &Store, stats: &StoreStats, now_ms: u64) -> Timestamp {
         let retention_ms =
             retention_ms(self.settings.borrow().retention_ms, stats.live_bytes, stats.history_bytes);
         let retention_ms = match planted(Bug::HistoryCutShort) {
@@ -42,8 +55,7 @@ impl HistoryRetention {
             false => retention_ms,
         };
         let expired = Timestamp::from_ms(now_ms.saturating_sub(retention_ms));
-        let watermark = expired.max(store.overflow_watermark(now_ms, stats.live_bytes));
-        self.limited_by_holds(store, &stats, watermark, now_ms)
+        expired.max(store.overflow_watermark(now_ms, stats.live_bytes))
     }
 
     /// Lowers `watermark` as far as the holds and the change feed requests on `store` require.

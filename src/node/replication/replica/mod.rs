@@ -562,6 +562,7 @@ impl Replica {
             birth,
             birth_replicas,
             has_foreign: self.store.has_foreign_rows(),
+            held_bytes: self.retention.held_bytes(&self.store, &stats, self.clock.peek().ms()),
             memory: self.memory.status().map(Box::new),
         };
         (group, status)

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
 use nodenomad_model::jobs::data_job::JobClaim;
+use nodenomad_model::jobs::named_feed::FEEDS_SINCE;
 use nodenomad_model::metadata::class::{Class, PREFIX_MAX_BYTES};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::CredentialRecord;
@@ -14,7 +15,7 @@ use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
     FailureCode, Handover, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind,
     NodeRequest, NodeRequestKind, SchemaRequest, UpgradeRequestKind, access_request, admin_request,
-    backup_request, credential_revoke::Whose, reply, request, schema_request, view_request,
+    backup_request, credential_revoke::Whose, feed_request, reply, request, schema_request, view_request,
 };
 use nodenomad_schema::Schema;
 use prost::Message;
@@ -89,6 +90,9 @@ impl NodeRequestHandler {
         let ClientCall { from, id, deadline, .. } = call;
         let caller =
             req.on_behalf_of.as_deref().map_or_else(|| AuditCaller::from_connection(from), AuditCaller::from);
+        if matches!(req.body, Some(admin_request::Body::Feed(_))) {
+            self.require_version("feeds", FEEDS_SINCE)?;
+        }
         let mut own_permission = None;
         if let Some(admin_request::Body::Access(access)) = &mut req.body
             && let Some(access_request::Body::Why(why)) = &mut access.body
@@ -242,6 +246,11 @@ pub(crate) fn describe_change(req: &AdminRequest) -> Option<String> {
         Body::Schema(req) => describe_schema(req)?,
         Body::Access(req) => describe_access(req)?,
         Body::Backup(req) => describe_backup(req)?,
+        Body::Feed(req) => match req.body.as_ref()? {
+            feed_request::Body::Create(feed) => format!("create feed {:.64}", feed.name),
+            feed_request::Body::Remove(name) => format!("remove feed {name:.64}"),
+            feed_request::Body::List(_) => return None,
+        },
         Body::View(req) => match req.body.as_ref()? {
             view_request::Body::Create(view) => format!("create view {:.64}", view.name),
             view_request::Body::Drop(view) => format!("drop view {:.64}", view.name),

@@ -20,7 +20,8 @@ use nodenomad_net::wire::{
 
 use super::auditing::describe_change;
 use super::permissions::{
-    PermissionCheck, RequiredPermission, is_permitted, password_change, required_permissions,
+    PermissionCheck, RequiredPermission, check_feed_position, is_permitted, password_change,
+    required_permissions,
 };
 use crate::features::audit::{AuditCaller, AuditOutcome};
 use crate::metadata_view::ClusterMetadata;
@@ -176,7 +177,9 @@ impl NodeRequestHandler {
                 || purpose == ReadPurpose::ForUpdate && permission.as_write().is_some_and(is_enough)
             {
                 true => Ok(()),
-                false => Err(forbidden(permission.request_denial(body, name.unwrap_or("nobody")))),
+                false => check_feed_position(&cluster, name, permission).unwrap_or_else(|| {
+                    Err(forbidden(permission.request_denial(body, name.unwrap_or("nobody"))))
+                }),
             }
         };
         let checked = match self.has_valid_credential(caller, &cluster) {

@@ -104,6 +104,10 @@ pub async fn write(
 /// Commits a transaction, at most once for `key`.
 pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
     check_key_length(key)?;
+    if !request.advance.is_empty() {
+        return Err(Problem::invalid("`advance` cannot be combined with an Idempotency-Key")
+            .hint("omit the header; a repeated request fails with the reason feed_moved"));
+    }
     let transaction = convert::transaction(&request)?;
     // Every user can read its own records, so the lookup does not check the permissions that the request needs.
     let relies_on = read_set(call, &request, false).await?;

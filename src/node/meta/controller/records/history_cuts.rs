@@ -84,7 +84,7 @@ impl Controller {
         Ok(batch.put(&SystemKey::HistoryCuts, cuts.encode_to_vec(), stamp))
     }
 
-    /// Extends a batch, so that it records new cuts, stops their jobs, and makes the next backup a full one.
+    /// Extends a batch, so that it records new cuts, stops their jobs and feeds, and makes the next backup a full one.
     pub(crate) fn cut_history(
         &self,
         mut batch: MetadataBatch,
@@ -104,6 +104,7 @@ impl Controller {
         if stopped.iter().any(|job| job.freezes || job.is_client_driven()) {
             batch = self.edit_fences(batch, |fences| Ok(fences.advanced()))?.0;
         }
+        batch = self.break_feeds(batch, cluster, &new)?;
         batch = batch.check(&SystemKey::DataJobCounter, self.job_counter(cluster)?);
         batch = batch.put(&SystemKey::LastRecovery, "", self.metadata.stamp(&SystemKey::LastRecovery)?);
         Ok(self.edit_cuts(batch, |cuts| {

@@ -1,4 +1,4 @@
-//! Admin requests that store definitions in the cluster metadata: schemas, views, settings, scripts, backups and data jobs.
+//! Admin requests that store definitions in the cluster metadata: schemas, views, feeds, settings, scripts, backups and data jobs.
 
 pub mod fences;
 pub mod data_job_plans;
@@ -9,4 +9,5 @@ pub mod scripts;
 pub mod backups;
 pub mod available_writes;
 pub mod views;
+pub mod feeds;
 pub mod history_cuts;

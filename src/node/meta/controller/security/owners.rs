@@ -13,7 +13,7 @@ use nodenomad_model::jobs::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_model::metadata::access::{Directory, Rule, Verb};
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::reason::{STOPS_WORK, fill};
-use nodenomad_model::wire::{BackupLog, BackupSchedule, Owner, WorkOwner};
+use nodenomad_model::wire::{BackupLog, BackupSchedule, FeedRecord, Owner, WorkOwner};
 use nodenomad_net::wire::{Handover, ViewRecord};
 use prost::Message;
 
@@ -25,6 +25,7 @@ use crate::metadata_view::ClusterMetadata;
 /// The record of work that the cluster does for a user.
 pub enum Work {
     View(ViewRecord),
+    Feed(FeedRecord),
     Schedule(BackupSchedule),
     Log(BackupLog),
 }
@@ -34,6 +35,7 @@ impl Work {
     pub fn name(&self) -> String {
         match self {
             Work::View(view) => format!("view:{}", view.name),
+            Work::Feed(feed) => format!("feed:{}", feed.name),
             Work::Schedule(_) => "backup-schedule".to_owned(),
             Work::Log(_) => "backup-log".to_owned(),
         }
@@ -41,6 +43,7 @@ impl Work {
 
     pub fn owner(&self) -> Option<&WorkOwner> {
         let (Work::View(ViewRecord { owner, .. })
+        | Work::Feed(FeedRecord { owner, .. })
         | Work::Schedule(BackupSchedule { owner, .. })
         | Work::Log(BackupLog { owner, .. })) = self;
         owner.as_ref()
@@ -55,11 +58,12 @@ impl Work {
         self.obstacle(access).is_none()
     }
 
-    fn needs(&self) -> [Rule; 2] {
+    fn needs(&self) -> Vec<Rule> {
         let rule = |verb, prefix: &str| Rule { verb, prefix: prefix.as_bytes().to_vec() };
         match self {
-            Work::View(view) => [rule(Verb::Read, &view.source), rule(Verb::Write, &view.target)],
-            Work::Schedule(_) | Work::Log(_) => [rule(Verb::Read, ""), rule(Verb::Config, "")],
+            Work::View(view) => vec![rule(Verb::Read, &view.source), rule(Verb::Write, &view.target)],
+            Work::Feed(feed) => feed.needs().into(),
+            Work::Schedule(_) | Work::Log(_) => vec![rule(Verb::Read, ""), rule(Verb::Config, "")],
         }
     }
 
@@ -68,6 +72,9 @@ impl Work {
         match self {
             Work::View(view) => {
                 (SystemKey::View(view.name.clone()), ViewRecord { owner, ..view.clone() }.encode_to_vec())
+            }
+            Work::Feed(feed) => {
+                (SystemKey::Feed(feed.name.clone()), FeedRecord { owner, ..feed.clone() }.encode_to_vec())
             }
             Work::Schedule(schedule) => {
                 (SystemKey::BackupSchedule, BackupSchedule { owner, ..schedule.clone() }.encode_to_vec())
@@ -78,13 +85,14 @@ impl Work {
 }
 
 impl Controller {
-    /// Lists the backups, and the views that are not being dropped.
+    /// Lists the backups, the feeds that are not broken, and the views that are not being dropped.
     pub fn work(&self, cluster: &ClusterMetadata) -> Result<Vec<Work>, AdminError> {
         let has_views = cluster.fences.guards().any(|guard| guard.owner() == Owner::View);
         let views = if has_views { self.views()? } else { Vec::new() };
         let views = views.into_iter().filter(|view| !view.dropping).map(Work::View);
         let schedule = cluster.backups.schedule.clone().map(Work::Schedule);
-        Ok(views.chain(schedule).chain(cluster.backups.log.clone().map(Work::Log)).collect())
+        let feeds = cluster.feeds.values().filter(|feed| feed.broken.is_empty()).cloned().map(Work::Feed);
+        Ok(views.chain(feeds).chain(schedule).chain(cluster.backups.log.clone().map(Work::Log)).collect())
     }
 
     /// The owner of work that `user` sets up now.

@@ -90,6 +90,13 @@ impl Controller {
         for view in self.views()?.iter().filter(|view| !view.dropping) {
             change.check_view(view)?;
         }
+        let mut feeds = change.cluster.feeds.values();
+        if let Some(feed) = feeds.find(|feed| feed.broken.is_empty() && feed.has_memory_keys(&change.after)) {
+            return Err(AdminError::Invalid(format!(
+                "the feed {} cannot follow keys in the memory tier",
+                feed.name
+            )));
+        }
         let known = self.leaks_under(change.cluster, map.classes())?;
         if let Some(leak) =
             self.leaks_under(change.cluster, &change.after)?.iter().find(|it| !known.contains(it))

@@ -119,7 +119,7 @@ impl Controller {
         self.record_merge(&cluster.map, (left, right), left_side.applied_index, user).await
     }
 
-    /// Fails if a job or a cut holds history that a merge would discard, because the merged shard gets the higher watermark.
+    /// Fails if a job, a cut or a feed holds history that a merge would discard, because the merged shard gets the higher watermark.
     /// The reports of the nodes can lag, so `confirmed` is that watermark, if the leaders have just stated it.
     fn check_holds(
         &self,
@@ -135,8 +135,8 @@ impl Controller {
             let history = ShardHistory { range: &shard.range, watermark, live_bytes: 0, history_bytes: 0 };
             if cluster.backups.holds.undo_limit(history, self.clock.peek().ms()).max(watermark) < merged {
                 return Err(format!(
-                    "an undo or a restore needs history of {} that the merge would discard; first end the undo window \
-                     with nomad job forget, or resolve the cut in nomad recover status",
+                    "an undo, a restore or a feed needs history of {} that the merge would discard; first end the undo \
+                     window with nomad job forget, resolve the cut in nomad recover status, or see nomad feed ls",
                     shard.id
                 ));
             }

@@ -9,7 +9,7 @@
 //!
 //! No user has a permission for hidden keys, even while permissions are not enforced. Index entries are an exception:
 //! reading them is like reading all rows of their schema, and deleting them is a change of the configuration. So
-//! are the rows of functions ([`crate::serve::data::function_rows`]).
+//! are the rows of functions ([`crate::serve::data::function_rows`]), and a feed's consumers can use its position row.
 //!
 //! Empty metadata enforces nothing, and old metadata has revoked permissions. While its metadata is history
 //! ([`ClusterMetadata::is_history`]), a node therefore sends users to another node. It cannot recognize an
@@ -25,10 +25,11 @@
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::materialized::target_of_progress;
 use nodenomad_model::jobs::data_job::JobClaim;
+use nodenomad_model::jobs::named_feed::position_slot;
 use nodenomad_model::metadata::access::{Directory, Permissions, Verb};
 use nodenomad_model::metadata::class::{Class, PrefixClass};
 use nodenomad_model::metadata::map::NodeState;
-use nodenomad_model::reason::{REMOVED, fill};
+use nodenomad_model::reason::{FEED_BROKEN, FEED_GONE, REMOVED, fill};
 use nodenomad_model::wire::{
     BackupLog, BackupSchedule, FenceMark, Operation, Owner, Transaction, operation, read_set_entry,
 };
@@ -86,7 +87,8 @@ impl NodeRequestHandler {
             Peer::Node(_) if self.has_left(caller) => Err(forbidden(fill(REMOVED, &[caller]))),
             Peer::Node(_) => Ok(()),
             Peer::Stranger => required_permissions(body, &mut |permission| match permission.is_hidden() {
-                true => Err(forbidden(permission.denial_message("nobody"))),
+                true => check_feed_position(&self.view.current(), None, permission)
+                    .unwrap_or_else(|| Err(forbidden(permission.denial_message("nobody")))),
                 false => Ok(()),
             }),
             Peer::Client(name) => self.check_user_request(name, body),
@@ -108,7 +110,8 @@ impl NodeRequestHandler {
         let access = &cluster.access;
         required_permissions(body, &mut |permission| match is_permitted(access, Some(name), permission) {
             true => Ok(()),
-            false => Err(forbidden(permission.request_denial(body, name))),
+            false => check_feed_position(&cluster, Some(name), permission)
+                .unwrap_or_else(|| Err(forbidden(permission.request_denial(body, name)))),
         })
     }
 
@@ -163,6 +166,23 @@ pub(crate) fn is_permitted(
     }
     !access.is_enforced()
         || user.and_then(|name| access.user(name)).is_some_and(|user| permission.is_granted_by(&user.rights))
+}
+
+/// Decides a permission for the position row of a feed. Returns `None` for any other permission.
+pub(crate) fn check_feed_position(
+    cluster: &ClusterMetadata,
+    user: Option<&str>,
+    permission: RequiredPermission<'_>,
+) -> Option<Result<(), Failure>> {
+    let RequiredPermission::Key(_, key) = permission else { return None };
+    let (slot, access, user) = (position_slot(key)?, &cluster.access, Some(user.unwrap_or_default()));
+    let found = cluster.feeds.values().find(|feed| feed.slot == slot && feed.is_visible_to(access, user));
+    let Some(feed) = found else { return Some(Err(invalid(FEED_GONE))) };
+    Some(match feed.obstacle(access) {
+        _ if !feed.broken.is_empty() => Err(invalid(fill(FEED_BROKEN, &[&feed.name, &feed.broken]))),
+        Some(obstacle) => Err(forbidden(format!("the feed {} is paused, because {obstacle}", feed.name))),
+        None => feed.check_consumer(access, user).map_err(forbidden),
+    })
 }
 
 impl<'a> RequiredPermission<'a> {
@@ -422,6 +442,8 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
             Some(_) => Verb::Config,
         },
         Body::View(req) => return view_permissions(req, check),
+        // The permissions depend on the stored feed, so the controller checks them.
+        Body::Feed(_) => return Ok(()),
         Body::Backup(req) => match &req.body {
             // A user who can read any key can back it up, and must learn whether that backup needs a key.
             None | Some(backup_request::Body::EncryptedNodes(_)) => return Ok(()),

@@ -339,7 +339,9 @@ impl NodeRequestHandler {
                     self.commit_audited(from, id, deadline, commit, context.turn),
                 )
             }),
-            request::Body::Turn(req) => boxed(move || self.turn(req, caller_of(from, context).user)),
+            request::Body::Turn(req) => {
+                boxed(move || self.turn(req, caller_of(from, context).user, deadline))
+            }
             request::Body::Outcome(req) => boxed(move || self.outcome(req)),
             request::Body::Changes(req) => boxed(move || self.watch(from, id, req)),
             request::Body::Versions(req) => boxed(move || self.versions(req)),

@@ -282,7 +282,7 @@ impl Client {
 
     async fn request_turn(&self, ticket: TurnTicket, release: bool) -> TurnReply {
         let near = Key::from_internal(ticket.written.clone()).ok();
-        let mut retry = Retry::new(RetryKind::Read, Duration::from_millis(ATTEMPT_MS));
+        let mut retry = Retry::new(RetryKind::Read, self.0.timeout.min(Duration::from_millis(ATTEMPT_MS)));
         let request = request::Body::Turn(TurnRequest { ticket: Some(ticket), release });
         match self.0.call_any(&mut retry, near.as_ref(), request).await {
             Ok((_, reply::Body::Turn(reply))) => reply,

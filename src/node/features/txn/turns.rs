@@ -65,12 +65,14 @@ impl TxnCoordinator {
     }
 
     /// Waits for a turn, but no longer than one request can. The run then has `limit` to commit.
-    pub async fn take_turn(&self, turn: Turn, limit: Duration) -> TurnReply {
+    pub async fn take_turn(&self, turn: Turn, limit: Duration, deadline: Instant) -> TurnReply {
+        let until = Instant::now() + QUEUE_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let (coordinator, (sender, reply)) = (self.clone(), oneshot::channel());
         // A separate task releases the turn if the client has gone.
         self.deps.exec.spawn(async move {
             let parts = coordinator.parts_of(&turn);
-            if sender.send(coordinator.take_parts(&parts, limit).await).is_err() {
+            let reply = coordinator.take_parts(&parts, limit, until).await;
+            if sender.send(reply).is_err() && reply.state() == TurnState::TurnGranted {
                 coordinator.send_to_all(&parts, TurnAction::TurnRelease, Duration::ZERO).await;
             }
         });
@@ -100,8 +102,8 @@ impl TxnCoordinator {
         parts.into_values().collect()
     }
 
-    async fn take_parts(&self, parts: &[(Key, TurnStep)], limit: Duration) -> TurnReply {
-        let (until, mut has_waited) = (Instant::now() + QUEUE_WAIT, false);
+    async fn take_parts(&self, parts: &[(Key, TurnStep)], limit: Duration, until: Instant) -> TurnReply {
+        let mut has_waited = false;
         let Some(last) = parts.len().checked_sub(1) else { return TurnReply::default() };
         for (position, (key, part)) in parts.iter().enumerate() {
             let wait_ms = until.saturating_duration_since(Instant::now()).as_millis() as u32;

@@ -102,7 +102,7 @@ impl NodeRequestHandler {
     }
 
     /// Takes or releases a turn for `user`.
-    pub(crate) async fn turn(&self, request: TurnRequest, user: u64) -> HandlerResult {
+    pub(crate) async fn turn(&self, request: TurnRequest, user: u64, deadline: Instant) -> HandlerResult {
         let ticket = request.ticket.filter(|it| it.id != 0 && it.encoded_len() <= TICKET_MAX_BYTES);
         let ticket = ticket.ok_or_else(|| invalid("the ticket of the turn has no ID, or is too large"))?;
         let mut ranges = Vec::new();
@@ -127,7 +127,7 @@ impl NodeRequestHandler {
             return Ok(reply::Body::Turn(TurnReply::default()));
         }
         let limit = Duration::from_millis(ticket.limit_ms.into());
-        Ok(reply::Body::Turn(self.transactions.take_turn(turn, limit).await))
+        Ok(reply::Body::Turn(self.transactions.take_turn(turn, limit, deadline).await))
     }
 
     /// Serves the commit of a strict read-only transaction.

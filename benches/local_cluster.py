@@ -68,12 +68,14 @@ class Cluster:
 
     def metric(self, name: str) -> float:
         """Sums all series that start with `name` over all nodes."""
-        total = 0.0
-        for number in range(len(self.http_ports)):
-            with urllib.request.urlopen(f"http://{self.http_address(number)}/metrics") as response:
-                lines = response.read().decode().splitlines()
-            total += sum(float(line.split()[-1]) for line in lines if line.startswith(name))
-        return total
+        nodes = (self.scrape(number, name) for number in range(len(self.http_ports)))
+        return sum((value for series in nodes for value in series.values()), 0.0)
+
+    def scrape(self, number: int, *names: str, timeout: float | None = None) -> dict[str, float]:
+        """The series of one node that start with one of `names`."""
+        with urllib.request.urlopen(f"http://{self.http_address(number)}/metrics", timeout=timeout) as response:
+            lines = response.read().decode().splitlines()
+        return {series: float(value) for series, value in (line.rsplit(" ", 1) for line in lines if line.startswith(names))}
 
     def cpu_seconds(self, node: int | None = None) -> float:
         """The user and system time of all nodes so far, or of the node with this number."""
@@ -92,10 +94,17 @@ class Cluster:
         return sum(map(disk_bytes, self.folder.glob(f"*/{part}"))) / len(self.pids)
 
     def start_node(self, stack: contextlib.ExitStack, *flags: str, listen_port: int = 0) -> None:
-        """Starts a node that lasts as long as `stack`. The first one creates the cluster, and the others join it."""
+        """Starts a node that lasts as long as `stack`. The first one creates the cluster, and the others join it.
+
+        A node whose address the launcher already knows is restarted from its data directory.
+        """
         number = len(self.pids)
         self.redis_ports.append(free_port())
         self.http_ports.append(free_port())
+        if f"n{number + 1}" in self.launcher.addresses:
+            self.pids.append(0)
+            self.restart(stack, number)
+            return
         role = self.launcher.join_flags() if number else ["--bootstrap"]
         self.pids.append(self._serve(stack, number, f"--listen={self.network.host(number)}:{listen_port}", *role, *flags))
 

@@ -15,6 +15,7 @@ import argparse
 import contextlib
 import functools
 import itertools
+import math
 import signal
 import statistics
 import subprocess
@@ -29,9 +30,10 @@ from core import MIB, split_at
 from launcher import ClusterError, wait_until
 from local_cluster import Cluster
 from scale_clients import ClientProcess, finish
+from scale_image import create_image, image_folder, start_from_image
 from scale_large import PARTS, large_data
-from scale_rates import THREAD_CLASSES, Interval, between, lost_work, lowest_rate, mean_rate, needed_bytes, seconds_to_reach
-from scale_testbed import NEW_NODES, OLD_NODES, Keys, Testbed, configure, node_mib, user_shards, voters
+from scale_rates import CPU_CLASSES, Interval, between, lost_work, lowest_rate, mean_rate, needed_bytes, seconds_to_reach
+from scale_testbed import NEW_NODES, OLD_NODES, Keys, Testbed, configure, describe_migration, node_mib, user_shards, voters
 from scale_valkey import valkey
 from storage import KEY_BYTES, Figures, Run, compare
 
@@ -39,6 +41,7 @@ from storage import KEY_BYTES, Figures, Run, compare
 TURN_SECONDS = 0.5
 FIXED_LAYOUTS = ["hand", "triples", "leaders"]
 DIP_SECONDS = 20
+FAILOVER_SECONDS = 15
 SENT_BYTES = 'nodenomad_snapshot_bytes_total{direction="sent"}'
 
 
@@ -76,8 +79,11 @@ def start_by_hand(bed: Testbed, nodes: int, shards: int = 0, layout: str = "hand
 
 def saturate(bed: Testbed) -> Cluster:
     """Starts three nodes, fills them, and runs the full load for `--before` seconds."""
-    cluster = bed.start_cluster()
-    bed.fill(cluster, bed.keys)
+    if bed.options.images:
+        cluster = start_from_image(bed)
+    else:
+        cluster = bed.start_cluster()
+        bed.fill(cluster, bed.keys)
     bed.start_load(cluster)
     bed.record("ops/s before the growth", bed.measure(bed.options.before).rate)
     bed.record("shards before the growth", len(user_shards(cluster)))
@@ -112,14 +118,51 @@ def run_control(bed: Testbed) -> list[Interval]:
     return bed.rates(started, bed.options.seconds)
 
 
-def growth(bed: Testbed, control: list[Interval]) -> None:
+def p99_ms(clients: list[ClientProcess]) -> float:
+    """Stops the processes, and returns the highest p99 of any."""
+    return max(float(report["latency_us"]["p99"]) for report in finish(clients)) / 1000
+
+
+def shrink(bed: Testbed, cluster: Cluster, rate: float) -> None:
+    """Compares the p99 at a fixed rate before and while the new nodes are drained, or a lost one is rebuilt."""
+    event = bed.options.then
+    if all(max(voters(shard)) <= 3 for shard in user_shards(cluster)):
+        raise ClusterError(f"the new nodes hold no replica for the {event}; raise --seconds")
+    # The backlog of the full load must not inflate the usual latency.
+    bed.start_load(cluster, rate=rate)
+    bed.wait(bed.options.window / 2)
+    clients = bed.start_load(cluster, rate=rate)
+    bed.wait(bed.options.window)
+    usual = bed.record(f"p99 before the {event}, ms", p99_ms(clients))
+    leaving = set(range(4, bed.options.nodes + 1))
+    if event == "rebuild":
+        held = node_mib(cluster, user_shards(cluster))
+        leaving = {max(leaving, key=lambda node: held[node - 1])}
+        # The failover is not part of the rebuild, which by default begins minutes later.
+        bed.start_load(cluster, rate=rate)
+        cluster.launcher.kill(f"n{node}" for node in leaving)
+        bed.wait(FAILOVER_SECONDS)
+    clients = bed.start_load(cluster, rate=rate)
+    started = time.monotonic()
+    for node in leaving:
+        cluster.run("node", *(["drain"] if event == "drain" else ["remove", "--force"]), node, "--yes")
+    if not bed.wait(bed.options.limit, lambda: all(len(voters(one) - leaving) >= 3 for one in user_shards(cluster))):
+        raise ClusterError(f"the {event} has not ended")
+    bed.record(f"seconds of the {event}", time.monotonic() - started)
+    bed.record(f"p99 during the {event} / before", bed.record(f"p99 during the {event}, ms", p99_ms(clients)) / usual)
+
+
+def growth(bed: Testbed, control: list[Interval] | None) -> None:
     """Adds nodes to three saturated nodes with much data, and compares them with three nodes of the same age."""
     seconds = bed.options.seconds
     cluster = saturate(bed)
     stored = cluster.metric("nodenomad_run_file_bytes")
-    compacted = cluster.metric("nodenomad_compaction_written_bytes_total")
-    bed.record("compacted / stored bytes before the growth", compacted / (stored or 1))
-    sent = cluster.metric(SENT_BYTES)
+    bed.record("stored / live bytes before the growth", stored / 3 / (bed.keys.count * (KEY_BYTES + bed.options.value_bytes)))
+    if not bed.options.images:
+        compacted = cluster.metric("nodenomad_compaction_written_bytes_total")
+        bed.record("compacted / stored bytes before the growth", compacted / (stored or 1))
+    control = control or [Interval(0, seconds, bed.figures["ops/s before the growth"])]
+    sent, started_ms = cluster.metric(SENT_BYTES), time.time() * 1000
     started = grow_under_load(bed, cluster)
     bed.wait_for_timeline()
 
@@ -140,8 +183,17 @@ def growth(bed: Testbed, control: list[Interval]) -> None:
         bed.record("bytes copied / needed", copied / needed)
 
     windows = [window for window in bed.windows if started <= window.end - window.seconds / 2 < started + seconds]
-    for (group, nodes), name in itertools.product([("old", OLD_NODES), ("new", NEW_NODES)], THREAD_CLASSES):
-        bed.record(f"CPU seconds of the {group} nodes, {name}", sum(window.cpu_seconds(name, nodes) for window in windows))
+    for (group, nodes), name in itertools.product([("old", OLD_NODES), ("new", NEW_NODES)], CPU_CLASSES):
+        if used := sum(window.cpu_seconds(name, nodes) for window in windows):
+            bed.record(f"CPU seconds of the {group} nodes, {name}", used)
+    for migration in cluster.run("migrate", "ls"):
+        began, ended = (((migration[name] or math.inf) - started_ms) / 1000 for name in ["started_at_ms", "ended_at_ms"])
+        bed.log(f"from {began:.1f} to {ended:.1f} s of the growth: {describe_migration(migration)}")
+
+    if bed.options.then:
+        finish(bed.clients)
+        bed.record("failed requests during the growth", sum(client.failed for client in bed.clients))
+        shrink(bed, cluster, (usual if bed.options.then == "drain" else final) / 2)
 
 
 def alternate(bed: Testbed, cluster: Cluster, control: Cluster) -> tuple[float, float]:
@@ -325,6 +377,7 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     add("--seconds", type=float, default=90, help="seconds of the main phase")
     add("--window", type=float, default=45, help="seconds at the end of a phase that give its rate")
     add("--interval", type=float, default=5, help="seconds between the lines of the timeline")
+    add("--details", action=argparse.BooleanOptionalAction, help="add each node's CPU time by class, and the migrations")
     add("--set", action="append", default=[], metavar="NAME=VALUE", help="a cluster setting; can be repeated")
     add("--logs", type=Path, help="a folder in which to keep the nodes' logs")
 
@@ -343,13 +396,18 @@ def parse_options() -> argparse.Namespace:
             sub.add_argument("--shards", type=int, nargs="+", help="shard counts to compare; 0 in `large-data` is automatic")
         if "turns" in defaults:
             sub.add_argument("--turns", type=int, help="the turns of half a second for a cluster, and for its control")
-        sub.set_defaults(**{"run": run, "nodes": [3], "shards": [0], "layout": ["auto"], **defaults})
+        sub.set_defaults(**{"run": run, "nodes": [3], "shards": [0], "layout": ["auto"], "images": None, **defaults})
         return sub.add_argument
 
     add = command("out", scale_out, nodes=[6], turns=100)
     add("--layout", nargs="+", choices=["auto", *FIXED_LAYOUTS, "separate"], help="layouts to compare")
     add("--control", choices=FIXED_LAYOUTS, help="a layout that takes turns with `auto` after its growth")
-    command("growth", growth, nodes=[6], mib=2048, value_bytes=1024, half_random=True, before=240, seconds=240)
+    much_data = {"mib": 2048, "value_bytes": 1024, "half_random": True}
+    add = command("growth", growth, nodes=[6], before=240, seconds=240, details=True, **much_data)
+    add("--images", type=Path, help="a folder of aged clusters to start from, on the file system of TMPDIR; see the README")
+    add("--no-control", action="store_true", help="compare with the rate before the growth instead of a control")
+    add("--then", choices=["drain", "rebuild"], help="then drain the new nodes or rebuild a lost one, at half load")
+    add("--limit", type=float, default=900, help="the most seconds to wait for that")
     add = command("in", scale_in, nodes=[6], turns=100)
     add("--share", type=float, default=0.4, help="the load during the drain, as a share of the peak of three nodes")
     add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
@@ -383,8 +441,10 @@ def parse_options() -> argparse.Namespace:
         parser.error("the layout `leaders` needs 6 or 12 nodes")
     if options.name == "growth" and 3 in options.nodes:
         parser.error("`growth` needs more than 3 nodes")
-    if options.name == "in" and options.load == "redis":
-        parser.error("`in` does not support --load redis, whose clients would stay on the drained nodes")
+    if (options.name == "in" or vars(options).get("then")) and options.load == "redis":
+        parser.error("`in` and --then do not support --load redis, whose clients would stay on the drained nodes")
+    if options.images and options.load == "gets":
+        parser.error("--images needs a load of writes")
     if options.load == "large":
         options.value_bytes = 16384
     options.clients = options.clients or (16 if options.load == "large" else 128)
@@ -406,7 +466,15 @@ def running(bed: Testbed, title: str) -> Iterator[None]:
 def run_once(options: argparse.Namespace, title: str, groups: dict[str, Path], stack: contextlib.ExitStack) -> Figures:
     run: Callable[[Testbed], None] = options.run
     of_control: Figures = {}
-    if options.name == "growth":
+    if options.images:
+        with contextlib.ExitStack() as image_stack:
+            source = Testbed(image_stack, options, options.nomad, groups)
+            if not image_folder(source).exists():
+                with running(source, f"image: {title}"):
+                    create_image(source)
+    if options.name == "growth" and options.no_control:
+        run = functools.partial(growth, control=None)
+    elif options.name == "growth":
         # The control ends first, so that the two clusters do not compete for the host.
         with contextlib.ExitStack() as control_stack:
             control = Testbed(control_stack, options, options.nomad, groups)

@@ -5,7 +5,9 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-THREAD_CLASSES = ["requests", "log", "background"]
+# The classes that a node measures itself. Release 0.5.0 does not, so all its background work counts as "background".
+REPORTED_CLASSES = ["flush", "compaction", "copy", "maintenance"]
+CPU_CLASSES = ["requests", "log", *REPORTED_CLASSES, "background"]
 BACKGROUND_THREADS = {"behind", "audit", "history", "removal"}
 
 # The name and the CPU seconds of each thread, by thread ID.
@@ -69,14 +71,17 @@ def needed_bytes(replica_bytes: float, shards: Iterable[tuple[int, int]]) -> flo
     return replica_bytes * sum(size * copies for size, copies in listed) / max(1, sum(size for size, _ in listed))
 
 
-def seconds_by_class(total: float, before: Threads, after: Threads) -> dict[str, float]:
+def seconds_by_class(total: float, before: Threads, after: Threads, reported: Mapping[str, float]) -> dict[str, float]:
     """Divides the `total` CPU seconds that a node has used between two readings of its threads.
 
-    Most background threads start and end between two readings, so their class gets all that the others have not used.
+    If the node has `reported` the seconds of its background work, the requests get the rest. Otherwise the threads'
+    names decide. Most background threads then start and end between two readings, so their class gets the rest.
     """
-    seconds = dict.fromkeys(THREAD_CLASSES, 0.0)
+    seconds = dict.fromkeys(CPU_CLASSES, 0.0)
     for thread, (name, used) in after.items():
         if name not in BACKGROUND_THREADS:
             seconds["log" if name == "wal" else "requests"] += used - before.get(thread, (name, 0))[1]
-    seconds["background"] = max(0.0, total - sum(seconds.values()))
+    if reported:
+        seconds |= {**reported, "requests": 0.0}
+    seconds["requests" if reported else "background"] = max(0.0, total - sum(seconds.values()))
     return seconds

@@ -11,6 +11,10 @@ def timeline(*rates: float) -> list[Interval]:
     return [Interval(10 * number, 10 * number + 10, rate) for number, rate in enumerate(rates)]
 
 
+def used(seconds: dict[str, float]) -> dict[str, float]:
+    return {name: value for name, value in seconds.items() if value}
+
+
 class RatesTest(unittest.TestCase):
     def test_a_cut_keeps_the_parts_of_intervals(self) -> None:
         cut = between(timeline(100, 200, 400, 800), 15, 30)
@@ -41,7 +45,12 @@ class RatesTest(unittest.TestCase):
     def test_threads_that_have_ended_count_as_background(self) -> None:
         before = {1: ("nomad", 1.0), 2: ("tokio-rt-worker", 5.0), 3: ("wal", 2.0), 4: ("behind", 0.5)}
         after = {1: ("nomad", 1.0), 2: ("tokio-rt-worker", 8.0), 3: ("wal", 3.0), 5: ("behind", 0.5), 6: ("tokio-rt-worker", 1.0)}
-        self.assertEqual(seconds_by_class(7, before, after), {"requests": 4, "log": 1, "background": 2})
+        self.assertEqual(used(seconds_by_class(7, before, after, {})), {"requests": 4, "log": 1, "background": 2})
+
+    def test_reported_classes_replace_the_names_of_threads(self) -> None:
+        threads = {1: ("tokio-rt-worker", 5.0), 2: ("wal", 1.0), 3: ("behind", 1.0)}
+        seconds = seconds_by_class(7, {}, threads, {"flush": 0.5, "copy": 2.5})
+        self.assertEqual(used(seconds), {"requests": 3, "log": 1, "flush": 0.5, "copy": 2.5})
 
 
 if __name__ == "__main__":

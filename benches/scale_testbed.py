@@ -11,6 +11,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,12 +21,15 @@ from core import MIB
 from launcher import ClusterError, Launcher, wait_until
 from local_cluster import LOOPBACK, Cluster, process_cpu_seconds
 from scale_clients import ClientProcess, finish
-from scale_rates import THREAD_CLASSES, Interval, Threads, between, seconds_by_class
+from scale_rates import REPORTED_CLASSES, Interval, Threads, between, seconds_by_class
 
 # Less data loads within seconds even under a quota.
 BULK_LOAD_BYTES = 64 * MIB
 OLD_NODES = slice(0, 3)
 NEW_NODES = slice(3, None)
+CLASS_SECONDS = "nodenomad_background_cpu_seconds_total"
+STACK_DEPTH = "nodenomad_run_stack_depth"
+WRITE_PACE = "nodenomad_write_pace_seconds"
 
 
 class LimitedLauncher(Launcher):
@@ -51,6 +55,12 @@ class Counters:
     cpu: list[dict[int, float]]
     threads: list[Threads]
     idle_seconds: float
+    # The last series that each node has returned.
+    metrics: list[dict[str, float]]
+
+    def reported_seconds(self, node: int) -> dict[str, float]:
+        series = self.metrics[node] if node < len(self.metrics) else {}
+        return {name: series[key] for name in REPORTED_CLASSES if (key := f'{CLASS_SECONDS}{{class="{name}"}}') in series}
 
 
 class Window:
@@ -64,10 +74,24 @@ class Window:
         before = {pid: used for node in first.cpu for pid, used in node.items()}
         self.cores = [sum(used - before.get(pid, 0) for pid, used in node.items()) / self.seconds for node in last.cpu]
         earlier = {thread: used for node in first.threads for thread, used in node.items()}
-        self._classes = [seconds_by_class(cores * self.seconds, earlier, now) for cores, now in zip(self.cores, last.threads)]
+        self._metrics = last.metrics
+        self._classes = []
+        for node, (cores, threads) in enumerate(zip(self.cores, last.threads)):
+            start = first.reported_seconds(node)
+            reported = {name: max(0, used - start.get(name, 0)) for name, used in last.reported_seconds(node).items()}
+            self._classes.append(seconds_by_class(cores * self.seconds, earlier, threads, reported))
 
-    def cpu_seconds(self, thread_class: str, nodes: slice) -> float:
-        return sum(node[thread_class] for node in self._classes[nodes])
+    def cpu_seconds(self, cpu_class: str, nodes: slice) -> float:
+        return sum(node[cpu_class] for node in self._classes[nodes])
+
+    def describe_node(self, node: int, quota: float) -> str:
+        """The percentage of the quota that each class has used, and the signs of a backlog."""
+        percents = {name: round(100 * used / self.seconds / (quota or 1)) for name, used in self._classes[node].items()}
+        parts = [f"{name} {percent}" for name, percent in percents.items() if percent]
+        parts.append(f"| runs {self._metrics[node].get(STACK_DEPTH, 0):.0f}")
+        if pace := self._metrics[node].get(WRITE_PACE):
+            parts.append(f"| throttled {pace * 1000:.0f} ms")
+        return " ".join(parts)
 
 
 def read_threads(pid: int) -> Threads:
@@ -90,6 +114,18 @@ def voters(shard: Any) -> set[int]:
 
 def node_mib(cluster: Cluster, shards: list[Any]) -> list[float]:
     return [sum(one["bytes"] or 0 for one in shards if node + 1 in voters(one)) / MIB for node in range(len(cluster.pids))]
+
+
+def describe_migration(migration: Any) -> str:
+    done, total = (migration[name] / MIB for name in ["bytes_done", "bytes_total"])
+    notes = "".join(f", {note}" for name in ["check", "reason"] if (note := migration.get(name)))
+    return "s{shard} n{source} > n{target}: {stage}, {state}".format(**migration) + f", {done:.0f} of {total:.0f} MiB{notes}"
+
+
+def poll(cluster: Cluster, *args: str) -> Any:
+    """The JSON output of a command, or `None` if the cluster does not respond in time."""
+    result = subprocess.run(cluster.command(*args, "-ojson", "--timeout=3s"), capture_output=True)
+    return json.loads(result.stdout) if result.returncode == 0 else None
 
 
 def configure(cluster: Cluster, **settings: object) -> None:
@@ -115,6 +151,9 @@ class Testbed:
         self._groups = groups
         self._clusters: dict[Cluster, LimitedLauncher] = {}
         self._layouts: dict[Cluster, object] = {}
+        # The cluster and the number of each node that has started, and the series that it last returned.
+        self._members: dict[Limits, tuple[Cluster, int]] = {}
+        self._series: dict[Limits, dict[str, float]] = {}
         self._started = time.monotonic()
 
     def log(self, text: str) -> None:
@@ -143,24 +182,32 @@ class Testbed:
         self.nodes.append(Limits(self.stack, self._groups, self.options.quota * quota_factor, self.options.memory_mib * MIB))
         return self.nodes[-1]
 
-    def start_cluster(self, *bootstrap: str) -> Cluster:
-        """Starts three nodes. `bootstrap` has more flags for the first one."""
+    def new_cluster(self) -> Cluster:
         launcher = LimitedLauncher(self.nomad, self.new_folder())
         launcher.node_environment = os.environ | {"NODENOMAD_MEMORY": f"{self.options.memory_mib}MiB"}
         cluster = Cluster(launcher, LOOPBACK)
         self._clusters[cluster] = launcher
+        return cluster
+
+    def start_cluster(self, *bootstrap: str) -> Cluster:
+        """Starts three nodes. `bootstrap` has more flags for the first one."""
+        cluster = self.new_cluster()
         self.add_node(cluster, *bootstrap)
         configure(cluster, **dict(setting.split("=", 1) for setting in self.options.set))
         self.grow(cluster, 3)
-        wait_until("the replication of all shards", launcher.is_replicated, 600, 0.5)
+        self.wait_until_replicated(cluster)
         return cluster
+
+    def wait_until_replicated(self, cluster: Cluster) -> None:
+        wait_until("the replication of all shards", cluster.launcher.is_replicated, 600, 0.5)
 
     def add_node(self, cluster: Cluster, *flags: str, quota_factor: int = 1) -> None:
         launcher = self._clusters[cluster]
-        launcher.limits[f"n{len(cluster.pids) + 1}"] = self.new_limits(quota_factor)
+        limits = launcher.limits[f"n{len(cluster.pids) + 1}"] = self.new_limits(quota_factor)
         # A node that is interrupted during its start must also end before its groups are removed.
         self.stack.push(launcher)
         cluster.start_node(self.stack, *flags)
+        self._members[limits] = (cluster, len(cluster.pids) - 1)
 
     def grow(self, cluster: Cluster, nodes: int) -> None:
         while len(cluster.pids) < nodes:
@@ -244,7 +291,8 @@ class Testbed:
     def _counters(self) -> Counters:
         cpu: list[dict[int, float]] = []
         threads: list[Threads] = []
-        for node in self.nodes:
+        nodes = list(self.nodes)
+        for node in nodes:
             cpu.append({})
             threads.append({})
             # A process can exit between the two readings.
@@ -252,7 +300,16 @@ class Testbed:
                 cpu[-1] = {pid: process_cpu_seconds(pid) for pid in node.pids()}
                 threads[-1] = {thread: used for pid in cpu[-1] for thread, used in read_threads(pid).items()}
         idle_seconds = sum(map(int, Path("/proc/stat").read_text().split()[4:6])) / os.sysconf("SC_CLK_TCK")
-        return Counters(time.monotonic(), sum(client.operations for client in self.clients), cpu, threads, idle_seconds)
+        now, operations = time.monotonic(), sum(client.operations for client in self.clients)
+        with ThreadPoolExecutor(len(nodes) + 1) as pool:
+            return Counters(now, operations, cpu, threads, idle_seconds, list(pool.map(self._scrape, nodes)))
+
+    def _scrape(self, node: Limits) -> dict[str, float]:
+        if node in self._members:
+            cluster, number = self._members[node]
+            with contextlib.suppress(OSError):
+                self._series[node] = cluster.scrape(number, CLASS_SECONDS, STACK_DEPTH, WRITE_PACE, timeout=2)
+        return self._series.get(node, {})
 
     @contextlib.contextmanager
     def timeline(self) -> Iterator[None]:
@@ -275,15 +332,18 @@ class Testbed:
             use = " ".join(f"{100 * cores / (node.cores or 1):3.0f}" for cores, node in zip(window.cores, self.nodes))
             failed = sum(client.failed for client in self.clients)
             load = f"{window.rate:7,.0f}/s, {failed} failed | CPU % {use} | idle cores {window.idle_cores:.1f}"
-            used = {name: window.cpu_seconds(name, OLD_NODES) for name in THREAD_CLASSES}
-            shares = " ".join(f"{name} {100 * seconds / (sum(used.values()) or 1):.0f}" for name, seconds in used.items())
-            self.log(" | ".join([load, f"threads % {shares}", *map(self._poll_layout, list(self._clusters))]))
+            lines = [" | ".join([load, *map(self._poll_layout, list(self._clusters))])]
+            if self.options.details:
+                nodes = enumerate(self.nodes[: len(window.cores)])
+                lines += [f"n{number + 1}: {window.describe_node(number, node.cores)}" for number, node in nodes]
+                migrations = (one for cluster in list(self._clusters) for one in poll(cluster, "migrate", "ls") or [])
+                lines += [describe_migration(one) for one in migrations if one["ended_at_ms"] is None]
+            self.log(f"\n{'':13}".join(lines))
 
     def _poll_layout(self, cluster: Cluster) -> str:
-        listing = subprocess.run(cluster.command("shard", "ls", "-ojson", "--timeout=3s"), capture_output=True)
-        if listing.returncode != 0:
+        if (listed := poll(cluster, "shard", "ls")) is None:
             return "shards unknown"
-        shards = json.loads(listing.stdout)[1:]
+        shards = listed[1:]
         layout = [(shard["id"], shard["epoch"], shard["leader"]) for shard in shards]
         has_changed = layout != self._layouts.get(cluster)
         self._layouts[cluster] = layout

@@ -4,7 +4,7 @@
     cargo build --release --package nodenomad
     benches/storage.py --nomad OLD --nomad target/release/nomad [--scale 0.1] [ROW ...]
 
-sustained      three nodes, five million keys, puts at a fixed rate for three minutes
+sustained      three nodes, five million keys, puts at a fixed rate for three minutes; then beside backups and scrubs
 overwrite      one node with 1 GiB and six million keys, against Kvrocks: rate, bytes written and disk space
 reads          the same node: gets and scans of ten rows, directly after a fixed number of overwrites at a fixed rate
 beyond_memory  one node with 512 MiB and ten times as much data: memory, puts against a tenth of the data, restart
@@ -12,6 +12,7 @@ overload       one node with 1 GiB and values of 8 KiB, offered twice the put ra
 hot_values     four nodes with 512 MiB: memory while a 4 MiB value changes beside backups, scrubs, a watch and migrations
 catch_up       one node with 512 MiB: CPU time of a watch that catches up on 20,000 and on 200,000 changes
 migration      a verified migration of 500 MiB on loopback, against Valkey 9's CLUSTER MIGRATESLOTS
+move           the CPU time of rebalancing 1 GiB in four shards from three idle nodes to four
 link           a migration of 200 MiB over 200 Mbit/s with a round trip of 30 ms, without and with 0.1% loss
 split          a split of 500 MiB
 
@@ -25,6 +26,7 @@ loads all servers. Needs Linux, and `kvrocks`, `valkey-server` and `valkey-cli` 
 """
 
 import argparse
+import collections
 import contextlib
 import functools
 import itertools
@@ -156,18 +158,46 @@ def short_rate(load: Load, nomad: str) -> float:
         return statistics.median(float(report(command)["ops_per_s"]) for _ in range(3))
 
 
-def sustained(load: Load, rate: float, nomad: str, stack: contextlib.ExitStack) -> Figures:
+def beside_maintenance(cluster: Cluster, command: list[str]) -> Any:
+    """Runs a command of `nomad bench` while a full backup and a scrub are always running, and returns its report."""
+    folders = (cluster.folder / f"backup-{number}" for number in itertools.count())
+    lines: list[Callable[[], list[str]]] = [
+        lambda: cluster.command("backup", "now", next(folders)),
+        lambda: cluster.command("shard", "scrub"),
+    ]
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as pool:
+
+        def start(line: list[str]) -> subprocess.Popen[bytes]:
+            process = stack.enter_context(subprocess.Popen(line, stdout=subprocess.DEVNULL))
+            stack.callback(process.kill)
+            return process
+
+        jobs, result = [start(line()) for line in lines], pool.submit(report, command)
+        while not result.done():
+            time.sleep(0.2)
+            for number, job in enumerate(jobs):
+                if job.poll():
+                    raise subprocess.CalledProcessError(job.returncode, job.args)
+                if job.returncode == 0:
+                    jobs[number] = start(lines[number]())
+        return result.result()
+
+
+def sustained(load: Load, rate: float, age: float, nomad: str, stack: contextlib.ExitStack) -> Figures:
     keys = load.scaled(5_000_000)
     # A lower memory limit would reduce the memtable budget below its default.
     cluster = start_fixed(stack, nomad, 3, *split_at(3, keys), memory="8GiB")
     load.fill(cluster, keys, PUT_BYTES)
-    result = report(load.puts(cluster, keys, "--clients", OPEN_LOOP_CLIENTS, "--rate", rate))
+    flags = ["--clients", OPEN_LOOP_CLIENTS, "--rate", rate]
+    result = report(load.command(cluster, "put", keys, PUT_BYTES, *flags, "--warm-up", age, "--seconds", load.seconds))
+    beside = beside_maintenance(cluster, load.puts(cluster, keys, *flags, "--seed", 2))
     return {
         "puts/s": result["ops_per_s"],
         "share of the offered rate": result["ops_per_s"] / rate,
         "p50, ms": result["latency_us"]["p50"] / 1000,
         "p99, ms": result["latency_us"]["p99"] / 1000,
-        "failed puts": result["errors"] + result["unknown"],
+        "p99 beside backups and scrubs, ms": beside["latency_us"]["p99"] / 1000,
+        "failed puts": sum(one["errors"] + one["unknown"] for one in [result, beside]),
     }
 
 
@@ -450,7 +480,43 @@ def migration(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     keys = load.shard_keys(500)
     cluster = start_with_shard(load, nomad, keys, stack)
     cluster.start_node(stack)
-    return timed_migration(cluster, keys)
+    before = cluster.cpu_seconds()
+    figures = timed_migration(cluster, keys)
+    return figures | {"CPU seconds of all nodes per GiB": (cluster.cpu_seconds() - before) / live_gib(keys)}
+
+
+def live_gib(keys: float) -> float:
+    return keys * (KEY_BYTES + SHARD_VALUE_BYTES) / MIB / 1024
+
+
+def move(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    """The old nodes' time includes any digests of voters that send nothing, so it is an upper bound for the senders."""
+    keys, shards, quiet_seconds = load.shard_keys(1024), 4, 15
+    cluster = start_fixed(stack, nomad, 3, *split_at(shards, keys))
+    cluster.run("config", "set", "undo_window_ms", 0)
+    load.fill(cluster, keys, SHARD_VALUE_BYTES)
+    cluster.start_node(stack)
+    cluster.run("config", "reset", "rebalance")
+    # Only the intervals with a migration count, because the planner waits between them.
+    used, moves, active_at = [0.0] * 4, list[Any](), time.monotonic()
+    before = [cluster.cpu_seconds(node) for node in range(4)]
+    while time.monotonic() - active_at < quiet_seconds * (1 if moves else 8):
+        time.sleep(0.5)
+        earlier, moves = moves, cluster.run("migrate", "ls")
+        now = [cluster.cpu_seconds(node) for node in range(4)]
+        if len(moves) > len(earlier) or any(one["ended_at_ms"] is None for one in [*earlier, *moves]):
+            used = [total + end - start for total, start, end in zip(used, before, now)]
+            active_at = time.monotonic()
+        before = now
+    done = [one for one in moves if one["state"] == "done" and one["shard"] != 0]
+    if not done:
+        sys.exit(f"the cluster has moved no replica: {moves}")
+    gib = live_gib(keys * len(done) / shards)
+    return {
+        "CPU seconds of all nodes per GiB": sum(used) / gib,
+        "CPU seconds of the old nodes per GiB": sum(used[:3]) / gib,
+        **collections.Counter(f"moves with the check `{one.get('check') or 'full'}`" for one in done),
+    }
 
 
 def migration_valkey(load: Load, stack: contextlib.ExitStack) -> Figures:
@@ -552,7 +618,7 @@ def find_driver(executables: list[str]) -> str:
 
 def main() -> None:
     names = ["sustained", "overwrite", "reads", "beyond_memory", "overload", "hot_values", "catch_up"]
-    names += ["migration", "link", "split"]
+    names += ["migration", "move", "link", "split"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nomad", action="append", required=True, help="the executable to measure; can be repeated")
     parser.add_argument("--driver", help="the executable that generates the load [default: the last one that can]")
@@ -560,6 +626,7 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for all data sizes and durations")
     parser.add_argument("--seconds", type=float, help=f"the duration of each load [default: {SECONDS} times the scale]")
     parser.add_argument("--rate", type=float, help="puts/s in `sustained` [default: half the first executable's peak]")
+    parser.add_argument("--age", type=float, default=0, help="seconds of puts before `sustained` measures")
     parser.add_argument("--cgroup", type=Path, help="a control group under which `hot_values` limits each node")
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(names))
     options = parser.parse_args()
@@ -584,10 +651,10 @@ def main() -> None:
     rows = options.rows or names
     if "sustained" in rows:
         rate = options.rate or round(short_rate(load, options.nomad[0]) / 2)
-        compare(f"sustained, {rate:,.0f} puts/s offered", builds(sustained, load, rate), options.rounds)
+        compare(f"sustained, {rate:,.0f} puts/s offered", builds(sustained, load, rate, options.age), options.rounds)
     if "overwrite" in rows:
         compare("overwrite", peer("Kvrocks", "kvrocks", overwrite_kvrocks) | builds(overwrite, load), options.rounds)
-    for row in [reads, beyond_memory, overload, catch_up]:
+    for row in [reads, beyond_memory, overload, catch_up, move]:
         if row.__name__ in rows:
             compare(row.__name__, builds(row, load), options.rounds)
     if "hot_values" in rows:

@@ -2,6 +2,7 @@
 //!
 //! | decision | modules |
 //! |---|---|
+//! | what starts in a round, by the rules below | [`planner`]; [`ledger`] has the shards that it leaves alone |
 //! | the target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number |
 //! | the next change of replicas | [`placement`], and [`balance`] for load and size; [`forecast`] predicts the effects |
 //! | leaders | [`leadership`], [`fitness`] and [`workload`] |
@@ -19,6 +20,7 @@ pub mod voters;
 pub mod shard_size;
 pub mod log_retention;
 pub mod placement;
+pub mod ledger;
 pub mod fitness;
 pub mod leadership;
 pub mod workload;
@@ -28,3 +30,4 @@ pub mod membership;
 pub mod formation;
 pub mod forecast;
 pub mod balance;
+pub mod planner;

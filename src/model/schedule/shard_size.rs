@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use crate::id::ShardId;
 use crate::metadata::class::Storage;
 use crate::metadata::map::{Shard, ShardMap};
 
@@ -42,6 +43,37 @@ impl SizeFacts {
     fn large_split_bytes(&self) -> u64 {
         let share_bytes = self.smallest_disk_bytes.unwrap_or(u64::MAX) / DISK_SHARE_DIVISOR;
         share_bytes.clamp(SMALL_SPLIT_BYTES, LARGE_SPLIT_BYTES)
+    }
+}
+
+/// The size limits of all shards in one round.
+pub struct SplitLimits<'a> {
+    /// Splits in progress count as done.
+    pub facts: SizeFacts,
+    map: &'a ShardMap,
+    explicit: Option<u64>,
+}
+
+impl<'a> SplitLimits<'a> {
+    /// `members` are as for [`SizeFacts::new`].
+    pub fn new(map: &'a ShardMap, members: &[(u32, u64)]) -> SplitLimits<'a> {
+        let shards = map.shards().filter(|shard| shard.id != ShardId::META).count();
+        let splits = map.jobs().filter(|job| job.split.is_some()).count();
+        let facts = SizeFacts::new(shards + splits, members.iter().copied());
+        SplitLimits { facts, map, explicit: map.explicit_setting("split_bytes") }
+    }
+
+    /// Returns the size at which a shard is split, or 0 if splits by size are disabled.
+    pub fn of(&self, shard: ShardId) -> u64 {
+        match self.can_link(shard) {
+            true => split_bytes(self.explicit, &self.facts),
+            false => self.explicit.unwrap_or(SMALL_SPLIT_BYTES),
+        }
+    }
+
+    /// Returns true if the shard's sorted runs can be linked, so that neither a split nor a merge copies it.
+    pub fn can_link(&self, shard: ShardId) -> bool {
+        self.map.shard(shard).is_some_and(|shard| can_be_large(self.map, shard))
     }
 }
 

@@ -3,7 +3,7 @@
 use nodenomad_model::jobs::job::{migration, plan};
 use nodenomad_model::schedule::placement;
 
-use super::{NO_TEST, Row};
+use super::{NO_TEST, Row, bytes};
 
 pub fn rows() -> Vec<Row> {
     vec![
@@ -30,6 +30,12 @@ pub fn rows() -> Vec<Row> {
             placement::JOBS_PER_NODE_MAX.to_string(),
             "further jobs wait",
             "model::schedule::placement::running_jobs_count_toward_the_limits",
+        ),
+        (
+            "internal: size from which a node sends one automatic copy at a time",
+            bytes(placement::LARGE_COPY_BYTES),
+            "further copies wait; no repair waits for a migration",
+            "model::schedule::placement::a_node_sends_one_large_copy_at_a_time",
         ),
         (
             "finished migrations that are retained; plans that are retained",

@@ -5,7 +5,7 @@
 //! job that blocks nothing keeps running, and completes when its target responds again.
 //!
 //! A job ends through a change of its record ([`ended`]), so that any meta leader completes the rollback. The planner
-//! then avoids the target for [`AVOIDED_FOR`] ([`plan`]). Splits, merges, undos and jobs past their cutover never end
+//! then avoids the target for [`AVOIDED_FOR`] ([`placement::plan_required`]). Splits, merges, undos and jobs past their cutover never end
 //! here.
 //!
 //! ## Invariants and what guards each
@@ -30,7 +30,7 @@ use crate::jobs::job::migration;
 use crate::metadata::config::Settings;
 use crate::metadata::map::{Role, Shard, ShardMap};
 use crate::metadata::system::SystemKey;
-use crate::schedule::placement::{self, Limits, Liveness, Proposal, Reason, has_final_voters};
+use crate::schedule::placement::{self, Limits, Liveness, Proposal, has_final_voters};
 use crate::wire::{Direction, JobPhase, JobRecord, ShardRecord};
 
 /// How long the planner avoids the target of a job that has ended for a repair.
@@ -49,26 +49,12 @@ pub struct Planning<'a> {
     pub avoided: &'a BTreeSet<NodeId>,
 }
 
-/// Like [`placement::plan`], but an avoided node receives only the repairs that no other node can receive.
-pub fn plan(planning: Planning<'_>) -> Vec<Proposal> {
-    let Planning { map, settings, liveness, avoided } = planning;
-    let proposals = plan_strictly(planning);
-    if !proposals.is_empty() || avoided.is_empty() {
-        return proposals;
-    }
-    placement::plan(map, settings, liveness).into_iter().filter(is_repair).collect()
-}
-
 fn plan_strictly(Planning { map, settings, liveness, avoided }: Planning<'_>) -> Vec<Proposal> {
     placement::plan_avoiding(map, settings, liveness, Limits::of(settings), avoided)
 }
 
-fn is_repair(proposal: &Proposal) -> bool {
-    !proposal.reason.migrates() && proposal.reason != Reason::Shrink
-}
-
 /// Returns the shards whose jobs must end. `stalled` has the target of each stalled job, by shard. Call this when
-/// [`plan`] proposes nothing.
+/// [`placement::plan_required`] proposes nothing.
 pub fn blocking(planning: Planning<'_>, stalled: &BTreeMap<ShardId, NodeId>) -> Vec<ShardId> {
     let mut stalled = stalled.clone();
     stalled.retain(|shard, _| planning.map.job(*shard).is_some_and(can_end));
@@ -81,7 +67,7 @@ pub fn blocking(planning: Planning<'_>, stalled: &BTreeMap<ShardId, NodeId>) -> 
     let proposals = plan_strictly(Planning { map: &map, avoided: &avoided, ..planning });
     let mut ending: Vec<ShardId> = Vec::new();
     let mut over_limit = 0;
-    for repair in proposals.iter().filter(|proposal| is_repair(proposal)) {
+    for repair in proposals.iter().filter(|proposal| proposal.is_repair()) {
         let is_needed = |node: &NodeId| needs(&map, repair, *node);
         match stalled.get(&repair.shard) {
             Some(target) => ending.extend((!is_needed(target)).then_some(repair.shard)),

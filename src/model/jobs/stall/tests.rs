@@ -173,7 +173,7 @@ fn avoided_node_is_the_last_resort_of_a_repair() {
     let targets = |avoided: &[u64]| -> Vec<Option<NodeId>> {
         let avoided: BTreeSet<NodeId> = avoided.iter().copied().map(NodeId).collect();
         let Cluster { settings, liveness, .. } = &cluster;
-        let proposals = repair::plan(Planning { map: &map, settings, liveness, avoided: &avoided });
+        let proposals = crate::schedule::placement::plan_required(&map, settings, liveness, &avoided);
         proposals.iter().map(|proposal| proposal.add).collect()
     };
     assert_eq!(targets(&[4]), [Some(NodeId(5))]);

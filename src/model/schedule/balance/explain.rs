@@ -6,6 +6,7 @@ use super::facts::{Inputs, ShardFacts};
 use super::planner::{Action, Goal, Step};
 use super::split_points::Obstacle;
 use crate::id::{NodeId, ShardId};
+use crate::schedule::ledger::Change;
 use crate::schedule::placement::has_final_voters;
 
 /// One statement about the balance of a node.
@@ -49,12 +50,12 @@ fn of_step(inputs: Inputs<'_>, Step { shard, source, goal, action }: &Step) -> N
     };
     let remedy = match action {
         Action::Transfer(transfer) => format!("the leadership of {shard} moves to {}", transfer.to),
-        Action::Move(proposal) => {
+        Action::Move(proposal, _) => {
             format!("its replica of {shard} moves to {}", proposal.add.unwrap_or(*source))
         }
         Action::CloseUndoWindow => format!("its replica of {shard} moves after the previous migration"),
-        Action::Split(keys) => {
-            format!("{shard} is split into {} parts for other nodes to share", keys.len() + 1)
+        Action::Split(points) => {
+            format!("{shard} is split into {} parts for other nodes to share", points.len() + 1)
         }
         Action::Halve => format!("{shard} is split, so that half of it can move"),
     };
@@ -75,7 +76,9 @@ fn of_busy_node(inputs: Inputs<'_>, node: NodeId, held: &[(&ShardId, &ShardFacts
         ("balance_leaders", settings.balance_leaders),
         ("split_per_s", settings.split_per_s),
     ];
-    let is_pinned = |id: &ShardId| facts.pinned.contains(id) || facts.pinned_leaders.contains(id);
+    let is_pinned = |id: &ShardId| {
+        !facts.ledger.allows(*id, Change::Move) || !facts.ledger.allows(*id, Change::LoadTransfer)
+    };
     let (outlook, needs_nodes) = if let Some((shard, obstacle)) = obstacle {
         let cause = match obstacle {
             Obstacle::HotKey => format!("one key, collection or hash tag receives most requests for {shard}"),
@@ -94,7 +97,7 @@ fn of_busy_node(inputs: Inputs<'_>, node: NodeId, held: &[(&ShardId, &ShardFacts
     } else if let Some((name, _)) = switches.iter().find(|(_, value)| *value == 0) {
         (format!("`{name}` is 0, which limits how its load can be spread"), Some(false))
     } else if let Some((shard, _)) = busiest.filter(|(id, _)| is_pinned(id)) {
-        (format!("{shard} was moved recently, and stays for now"), None)
+        (format!("{shard} stays for now: nomad why shard {shard}"), None)
     } else {
         ("no other node can take a useful part of its load, so add nodes".to_owned(), Some(true))
     };

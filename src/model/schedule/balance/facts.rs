@@ -7,6 +7,7 @@ use super::work::{BUSY, Processors, Work};
 use crate::id::{NodeId, ShardId};
 use crate::metadata::config::Settings;
 use crate::metadata::map::ShardMap;
+use crate::schedule::ledger::Ledger;
 use crate::schedule::placement::Liveness;
 
 /// Shards of this size are balanced by their bytes, and smaller ones by count.
@@ -36,6 +37,8 @@ pub struct ShardFacts {
     pub work: Work,
     /// Its operations per second.
     pub per_s: u64,
+    /// The size of its keys and their newest values. It is unknown while the shard stores rows of another.
+    pub live_bytes: Option<u64>,
     /// Leaders report split points only for their busiest shards.
     pub split_points: Result<Vec<SplitPoint>, Obstacle>,
     /// The region in which its leader must stay, because most requests come from there.
@@ -51,10 +54,12 @@ pub struct Facts {
     pub shards: BTreeMap<ShardId, ShardFacts>,
     /// The shards that are balanced by load: those that [`Facts::active_now`] has recently returned.
     pub active: BTreeSet<ShardId>,
-    /// The shards whose replicas must not move.
-    pub pinned: BTreeSet<ShardId>,
-    /// The shards whose leadership must not move.
-    pub pinned_leaders: BTreeSet<ShardId>,
+    /// The shards that must stay as they are.
+    pub ledger: Ledger,
+    /// The nodes that have recently given a large replica.
+    pub givers: BTreeSet<NodeId>,
+    /// The nodes that have recently taken one.
+    pub takers: BTreeSet<NodeId>,
     /// The nodes that must not receive replicas.
     pub avoided: BTreeSet<NodeId>,
     /// Whether balancing is in progress.
@@ -138,7 +143,12 @@ impl Inputs<'_> {
         self.map.explicit_setting("undo_window_ms").is_none()
     }
 
-    pub(super) fn bytes(&self, shard: ShardId) -> u64 {
+    /// Returns the undo window of an automatic migration.
+    pub(crate) fn undo_window_ms(&self, is_urgent: bool) -> u64 {
+        if is_urgent && self.may_skip_undo() { 0 } else { self.settings.undo_window_ms }
+    }
+
+    pub(crate) fn bytes(&self, shard: ShardId) -> u64 {
         self.liveness.stored_bytes.get(&shard).copied().unwrap_or(0)
     }
 

@@ -4,7 +4,8 @@ use super::facts::{Inputs, ShardFacts};
 use super::work::Work;
 use crate::id::{NodeId, ShardId};
 use crate::metadata::map::{Node, NodeState, Role, Shard};
-use crate::schedule::placement::{Groups, nodes_after};
+use crate::schedule::ledger::Change;
+use crate::schedule::placement::{Groups, LARGE_COPY_BYTES, is_copying, nodes_after};
 use crate::schedule::silence::Silence;
 
 /// One more shard with requests on each node makes every request this much more expensive, because log entries carry
@@ -35,6 +36,9 @@ pub(super) struct Site {
     /// The site has given or taken something in a step that cannot take effect at once.
     pub has_given: bool,
     pub has_taken: bool,
+    /// The site has given or taken a large replica, recently or in this search.
+    pub is_giver: bool,
+    pub is_taker: bool,
 }
 
 /// A shard, or a part that a split would create.
@@ -49,6 +53,8 @@ pub(super) struct Piece<'a> {
     pub bytes: f64,
     pub can_move: bool,
     pub can_transfer: bool,
+    /// The site to which a running job is copying the shard.
+    pub copied_to: Option<usize>,
     /// The first move that the search has made.
     pub first_move: Option<PlannedMove>,
 }
@@ -91,6 +97,15 @@ impl Site {
 }
 
 impl Piece<'_> {
+    pub fn is_large(&self) -> bool {
+        self.bytes >= LARGE_COPY_BYTES as f64
+    }
+
+    /// Returns true if a large copy is running or planned.
+    pub fn has_large_copy(&self) -> bool {
+        self.is_large() && (self.copied_to.is_some() || self.first_move.is_some())
+    }
+
     /// Returns the work or the bytes of the replica on `site`.
     pub fn amount(&self, resource: Resource, site: usize) -> f64 {
         match resource {
@@ -141,11 +156,12 @@ impl<'a> Layout<'a> {
             can_move: is_sound
                 && settings.rebalance != 0
                 && self.inputs.is_weighed(shard.id)
-                && !all.pinned.contains(&shard.id)
+                && all.ledger.allows(shard.id, Change::Move)
                 && sites.iter().all(|site| self.sites[*site].is_available),
             can_transfer: is_sound
                 && settings.balance_leaders != 0
-                && !all.pinned_leaders.contains(&shard.id),
+                && all.ledger.allows(shard.id, Change::LoadTransfer),
+            copied_to: job.filter(|job| is_copying(job)).and_then(|job| self.site_of(NodeId(job.add?.node))),
             sites,
             first_move: None,
         })
@@ -244,9 +260,9 @@ impl<'a> Layout<'a> {
         peak * (1.0 + SHARD_COST * active as f64 / self.available().count().max(1) as f64)
     }
 
-    /// Returns the leaders' work per unit of capacity, if it were spread evenly.
-    pub fn mean_leader_load(&self) -> f64 {
-        let work: f64 = self.pieces.iter().map(|piece| piece.work.of_leader()).sum();
+    /// Returns the work of the pieces per unit of capacity, if it were spread evenly.
+    pub fn mean_load(&self, work: impl Fn(&Piece<'a>) -> f64) -> f64 {
+        let work: f64 = self.pieces.iter().map(work).sum();
         work / self.available().map(|site| site.capacity(Resource::Work)).sum::<f64>()
     }
 }
@@ -283,6 +299,8 @@ fn sites(inputs: Inputs<'_>, groups: &Groups<'_>) -> Vec<Site> {
             leaving_work: 0.0,
             has_given: false,
             has_taken: false,
+            is_giver: facts.givers.contains(&node.id),
+            is_taker: facts.takers.contains(&node.id),
             can_take_work: measured.is_some_and(|it| it.processors.can_take_work()),
             pieces: Vec::new(),
         }

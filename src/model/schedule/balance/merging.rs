@@ -11,7 +11,9 @@ use super::splitting;
 use super::work::Work;
 use crate::id::{NodeId, ShardId};
 use crate::metadata::map::{NodeState, Shard};
+use crate::schedule::ledger::Change;
 use crate::schedule::placement::{Groups, Limits, Policy, Proposal, Rebalancer};
+use crate::schedule::shard_size::SplitLimits;
 use crate::schedule::sizing::{MERGE_BYTES_DIVISOR, MERGED_MAX_BYTES, quiet_per_s};
 
 /// A merged shard may have this many times the work that the largest node should lead.
@@ -23,26 +25,16 @@ const COST_MAX: f64 = 1.05;
 /// How many waiting periods a boundary waits for a newer one beside it. That one may need two, if it is refused once.
 const PERIODS_BESIDE_NEWER: u32 = 3;
 
-/// The limits that depend on the size of the cluster.
-#[derive(Clone, Copy)]
-pub struct MergeLimits<'a> {
-    /// The number of shards that lets every node lead its share.
-    pub needed_shards: usize,
-    /// Returns the size at which a shard is split.
-    pub split_bytes: &'a dyn Fn(ShardId) -> u64,
-    /// Returns true if a shard can be merged by linking its files.
-    pub can_link: &'a dyn Fn(ShardId) -> bool,
-}
-
 /// Returns the (left, right) neighbors that can be merged if they stay as they are, in key order.
-pub fn merge_candidates(inputs: Inputs<'_>, limits: MergeLimits<'_>) -> Vec<(ShardId, ShardId)> {
+pub fn merge_candidates(inputs: Inputs<'_>, limits: &SplitLimits<'_>) -> Vec<(ShardId, ShardId)> {
     let Inputs { map, settings, facts, .. } = inputs;
     if settings.merge_after_ms == 0 {
         return Vec::new();
     }
     let mut shards: Vec<&Shard> = map.shards().filter(|shard| shard.id != ShardId::META).collect();
     shards.sort_by(|one, other| one.range.start.cmp(&other.range.start));
-    let has_surplus = shards.len() > limits.needed_shards && map.explicit_setting("merge_after_ms").is_none();
+    let has_surplus =
+        shards.len() > limits.facts.wanted_leaders && map.explicit_setting("merge_after_ms").is_none();
     let members = || map.members().filter(|node| node.state == NodeState::Member);
     let capacities =
         || members().filter_map(|node| facts.nodes.get(&node.id)).map(|node| node.processors.capacity);
@@ -58,7 +50,7 @@ pub fn merge_candidates(inputs: Inputs<'_>, limits: MergeLimits<'_>) -> Vec<(Sha
         let factor = || if is_busy && needs_colocation(inputs, pair.into()) { 2 } else { 1 };
         pair.iter().any(|id| facts.active.contains(id)) && facts.active.len() <= parts * factor()
     };
-    let bytes_max = |shard: ShardId| match (limits.split_bytes)(shard) {
+    let bytes_max = |shard: ShardId| match limits.of(shard) {
         large if has_surplus && large > settings.split_bytes => large / 2,
         _ => settings.split_bytes / MERGE_BYTES_DIVISOR,
     };
@@ -68,7 +60,7 @@ pub fn merge_candidates(inputs: Inputs<'_>, limits: MergeLimits<'_>) -> Vec<(Sha
         let is_light = merges_under_load && left.work.of_leader() + right.work.of_leader() <= work_max;
         inputs.bytes(pair[0]) + inputs.bytes(pair[1]) <= bytes_max(pair[0])
             && (is_idle || is_light && !spreads_load(pair))
-            && (is_copied(inputs, pair.into()) || pair.into_iter().all(limits.can_link))
+            && (is_copied(inputs, pair.into()) || pair.into_iter().all(|id| limits.can_link(id)))
     };
     let can_merge = |left: &Shard, right: &Shard| {
         right.by_itself
@@ -113,8 +105,8 @@ fn only_in(one: &Shard, other: &Shard) -> Vec<NodeId> {
 
 /// Returns true if load and data can be balanced as well after a merge as before it.
 pub fn is_worth_merging(inputs: Inputs<'_>, pair: (ShardId, ShardId)) -> bool {
-    let may_move =
-        inputs.settings.rebalance != 0 && !inputs.facts.pinned.contains(&smaller_first(inputs, pair)[0]);
+    let may_move = inputs.settings.rebalance != 0
+        && inputs.facts.ledger.allows(smaller_first(inputs, pair)[0], Change::Colocation);
     if !may_move && needs_colocation(inputs, pair) {
         return false;
     }
@@ -145,6 +137,9 @@ pub fn colocating_move(inputs: Inputs<'_>, pair: (ShardId, ShardId)) -> Option<P
     let [Some(moving), Some(staying)] = smaller_first(inputs, pair).map(|id| map.shard(id)) else {
         return None;
     };
+    if !facts.ledger.allows(moving.id, Change::Colocation) {
+        return None;
+    }
     let mut rebalancer = Rebalancer::new(map, settings, liveness, Limits::of(settings))?;
     let to = only_in(staying, moving).into_iter().find(|node| !facts.avoided.contains(node))?;
     only_in(moving, staying).into_iter().find_map(|from| rebalancer.start_move(moving, from, to))

@@ -1,15 +1,14 @@
 //! Makes a plan, and turns it into the steps that can start now.
 
-use std::collections::BTreeSet;
-
 use super::facts::{Inputs, Phase};
-use super::layout::{Layout, Piece, Resource};
-use super::search::Search;
-use super::splitting;
-use crate::data::key::Key;
+use super::layout::{Layout, Piece, PlannedMove, Resource};
+use super::search::{Search, can_lead};
+use super::split_points::SplitPoint;
+use super::splitting::{self, Division};
 use crate::id::{NodeId, ShardId};
 use crate::schedule::forecast::{PredictedChange, forecast_by};
 use crate::schedule::leadership::{LeaderTransfer, TRANSFER_BATCH_MAX, transfer_target};
+use crate::schedule::ledger::{Change, Ledger};
 use crate::schedule::placement::{self, Groups, Limits, Proposal, Rebalancer, has_final_voters};
 
 /// What a step is for.
@@ -28,12 +27,12 @@ pub enum Goal {
 pub enum Action {
     /// Transfers the shard's leadership.
     Transfer(LeaderTransfer),
-    /// Migrates a replica.
-    Move(Proposal),
+    /// Migrates a replica, after the transfer that makes it the leader.
+    Move(Proposal, Option<LeaderTransfer>),
     /// Ends the undo window of the shard's last migration, which delays the next.
     CloseUndoWindow,
-    /// Splits the shard at these keys, which ascend.
-    Split(Vec<Key>),
+    /// Splits the shard at these points, which ascend.
+    Split(Vec<SplitPoint>),
     /// Splits the shard in the middle of its data.
     Halve,
 }
@@ -76,18 +75,24 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, is_forecast: bool) -> Vec<Step>
         .filter_map(|piece| transfer(&layout, piece, goal))
         .take(TRANSFER_BATCH_MAX)
         .collect();
-    let is_uneven = search.run(&mut layout, Resource::Work) > 0 || !transfers.is_empty();
-    let splits = if is_forecast { Vec::new() } else { splitting::for_load(&start, &layout, search, &busy) };
+    let has_moves = search.run(&mut layout, Resource::Work) > 0;
+    let is_uneven = search.reverse(&mut layout) || has_moves || !transfers.is_empty();
+    let division = if is_forecast { None } else { splitting::for_load(&start, &layout, search, &busy) };
     let step = |index: usize, site: usize, goal: Goal, action: Action| Step {
         shard: start.pieces[index].shard.id,
         source: start.sites[site].id,
         goal,
         action,
     };
-    if !splits.is_empty() {
+    if let Some(Division { splits, layout: mut divided }) = division {
+        // The large shards that stay whole need not wait for the splits.
+        let is_split = |id: ShardId| splits.iter().any(|(index, _)| start.pieces[*index].shard.id == id);
+        for piece in divided.pieces.iter_mut().filter(|piece| !piece.is_large() || is_split(piece.shard.id)) {
+            piece.first_move = None;
+        }
         let split =
-            |(index, keys)| step(index, start.pieces[index].leader, Goal::Relief, Action::Split(keys));
-        return splits.into_iter().map(split).collect();
+            |(index, points)| step(index, start.pieces[index].leader, Goal::Relief, Action::Split(points));
+        return splits.into_iter().map(split).chain(moves(&divided, goal, limits)).collect();
     }
     if search.run(&mut layout, Resource::Bytes) == 0 && !is_uneven {
         let is_settled = !is_forecast && facts.phase != Phase::Relieving && map.jobs().all(has_final_voters);
@@ -129,18 +134,43 @@ fn transfer(layout: &Layout<'_>, piece: &Piece<'_>, goal: Goal) -> Option<Step> 
     })
 }
 
+/// Returns the transfer that lets the leaving replica of a large shard send the copy. The target leads afterwards.
+fn transfer_to_source(
+    layout: &Layout<'_>,
+    piece: &Piece<'_>,
+    planned: PlannedMove,
+) -> Option<LeaderTransfer> {
+    let Inputs { map, liveness, .. } = layout.inputs;
+    let (shard, from, to) = (piece.shard.id, piece.facts?.leader, layout.sites[planned.from].id);
+    let can_both_lead = [planned.from, planned.to].into_iter().all(|at| can_lead(layout, piece, at));
+    let heir = transfer_target(map, liveness, shard, to).ok()?;
+    (piece.is_large() && from != to && can_both_lead).then_some(LeaderTransfer { shard, from, to, heir })
+}
+
 fn moves(layout: &Layout<'_>, load_goal: Goal, limits: Limits) -> Vec<Step> {
     let Inputs { map, settings, liveness, .. } = layout.inputs;
-    let mut planned: Vec<_> =
-        layout.pieces.iter().filter_map(|it| Some((it.shard, it.first_move?))).collect();
+    let mut planned: Vec<_> = layout.pieces.iter().filter_map(|it| Some((it, it.first_move?))).collect();
     planned.retain(|(_, it)| it.from != it.to && !it.is_dependent);
     planned.sort_by_key(|(_, it)| (it.resource == Resource::Bytes, it.rank));
     let Some(mut rebalancer) = Rebalancer::new(map, settings, liveness, limits) else { return Vec::new() };
-    let steps = planned.into_iter().filter_map(|(shard, it)| {
-        let source = layout.sites[it.from].id;
+    let mut receivers: Vec<usize> =
+        layout.pieces.iter().filter_map(|it| it.copied_to.filter(|_| it.is_large())).collect();
+    let steps = planned.into_iter().filter_map(|(piece, it)| {
+        let (shard, source) = (piece.shard, layout.sites[it.from].id);
         let goal = if it.resource == Resource::Work { load_goal } else { Goal::Size };
+        // The first of several new nodes must not take the replicas that the others will need.
+        let is_limited = piece.is_large() && goal == Goal::Relief;
+        if is_limited && receivers.iter().filter(|at| **at == it.to).count() >= limits.large_copies {
+            return None;
+        }
         let action = match map.job(shard.id) {
-            None => Action::Move(rebalancer.start_move(shard, source, layout.sites[it.to].id)?),
+            None => {
+                let transfer = transfer_to_source(layout, piece, it);
+                transfer.iter().for_each(|transfer| rebalancer.expect_leader(shard.id, transfer.to));
+                let proposal = rebalancer.start_move(shard, source, layout.sites[it.to].id)?;
+                receivers.extend(piece.is_large().then_some(it.to));
+                Action::Move(proposal, transfer)
+            }
             Some(job)
                 if goal == Goal::Relief
                     && layout.inputs.may_skip_undo()
@@ -163,10 +193,12 @@ pub fn is_even_by_count(inputs: Inputs<'_>) -> bool {
 }
 
 /// Returns the moves that spread the small, idle shards by count, and that restore the zone constraint for any shard.
-pub fn rebalance_by_count(inputs: Inputs<'_>, pinned: &BTreeSet<ShardId>, limits: Limits) -> Vec<Proposal> {
+pub fn rebalance_by_count(inputs: Inputs<'_>, ledger: &Ledger, limits: Limits) -> Vec<Proposal> {
     let Inputs { map, settings, liveness, .. } = inputs;
     let rebalancer = Rebalancer::new(map, settings, liveness, limits);
-    rebalancer.map_or(Vec::new(), |it| it.by_count(pinned, &|shard| !inputs.is_weighed(shard)))
+    rebalancer.map_or(Vec::new(), |it| {
+        it.by_count(&|shard| !ledger.allows(shard, Change::Move), &|shard| !inputs.is_weighed(shard))
+    })
 }
 
 /// Like [`crate::schedule::forecast::forecast`], but with the moves for load and size. It assumes that no shard is split.
@@ -175,8 +207,8 @@ pub fn forecast(inputs: Inputs<'_>) -> Vec<PredictedChange> {
     forecast_by(inputs.map, inputs.settings, inputs.liveness, &mut |map, liveness| {
         let now = Inputs { map, liveness, facts: &facts, ..inputs };
         let steps = plan_with(now, Limits::NONE, true);
-        if !steps.iter().any(|step| matches!(step.action, Action::Move(_))) {
-            return rebalance_by_count(now, &BTreeSet::new(), Limits::NONE);
+        if !steps.iter().any(|step| matches!(step.action, Action::Move(..))) {
+            return rebalance_by_count(now, &Ledger::default(), Limits::NONE);
         }
         facts.phase = if steps[0].goal == Goal::Relief { Phase::Relieving } else { Phase::Balancing };
         let mut proposals = Vec::new();
@@ -184,9 +216,9 @@ pub fn forecast(inputs: Inputs<'_>) -> Vec<PredictedChange> {
             let Some(shard) = facts.shards.get_mut(&step.shard) else { continue };
             match step.action {
                 Action::Transfer(transfer) => shard.leader = transfer.to,
-                Action::Move(proposal) => {
-                    shard.leader =
-                        proposal.add.filter(|_| shard.leader == step.source).unwrap_or(shard.leader);
+                Action::Move(proposal, transfer) => {
+                    let leads = shard.leader == step.source || transfer.is_some();
+                    shard.leader = proposal.add.filter(|_| leads).unwrap_or(shard.leader);
                     proposals.push(proposal);
                 }
                 Action::CloseUndoWindow | Action::Split(_) | Action::Halve => {}

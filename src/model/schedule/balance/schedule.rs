@@ -7,8 +7,8 @@ use super::facts::{Facts, Inputs, Phase};
 use super::planner::{Action, Goal, Step};
 use crate::id::{NodeId, ShardId};
 use crate::metadata::map::ShardMap;
-use crate::schedule::placement::{Reason, has_final_voters};
-use crate::wire::JobRecord;
+use crate::schedule::ledger::is_manual;
+use crate::schedule::placement::{has_final_voters, is_copying};
 
 /// How long an imbalance must last before the first step.
 const START_DELAY_MS: u64 = 5_000;
@@ -24,30 +24,12 @@ const LINGER_MS: u64 = 15_000;
 const PHASE_MAX_MS: u64 = 180_000;
 /// A shard stays active for this long after its load has ended.
 const ACTIVE_MS: u64 = 60_000;
-/// How long an operator's move is not reversed for load or size.
-const MANUAL_MS: u64 = 60 * 60 * 1000;
-
-/// The recent moves by operators. Every node tracks them, so that they outlast an election of the meta leader.
-#[derive(Debug, Default)]
-pub struct ManualMoves {
-    /// When each shard was last seen moving.
-    pub seen_at_ms: BTreeMap<ShardId, u64>,
-    members: usize,
-}
-
-impl ManualMoves {
-    /// Adds the running moves. Earlier ones expire after an hour, or when a node joins or leaves.
-    pub fn observe(&mut self, map: &ShardMap, now_ms: u64) {
-        let before = std::mem::replace(&mut self.members, map.members().count());
-        self.seen_at_ms.retain(|_, at_ms| before == self.members && now_ms.abs_diff(*at_ms) < MANUAL_MS);
-        let running = map.jobs().filter(|job| is_manual(job));
-        self.seen_at_ms.extend(running.map(|job| (ShardId(job.shard), now_ms)));
-    }
-}
-
-fn is_manual(job: &JobRecord) -> bool {
-    job.migration.is_some() && job.reason == Reason::Move.to_string()
-}
+/// The large shards of an overloaded cluster wait only this long after the last join.
+const JOIN_DELAY_MS: u64 = 2_000;
+/// That shortcut ends this long after the join.
+const GROWTH_MS: u64 = 15_000;
+/// Large copies keep their direction until none has started for this long.
+const DIRECTION_MS: u64 = 300_000;
 
 /// What the meta leader remembers between plans. Times come from a monotonic clock.
 #[derive(Debug, Default)]
@@ -65,6 +47,9 @@ pub struct Schedule {
     phase: Phase,
     phase_since_ms: u64,
     last_step_ms: u64,
+    givers: BTreeSet<NodeId>,
+    takers: BTreeSet<NodeId>,
+    last_copy_ms: u64,
 }
 
 impl Schedule {
@@ -94,12 +79,38 @@ impl Schedule {
         }
         facts.active = self.active_at_ms.keys().copied().collect();
         facts.phase = self.phase;
+        if now_ms - self.last_copy_ms > DIRECTION_MS {
+            self.givers.clear();
+            self.takers.clear();
+        }
+        facts.givers.clone_from(&self.givers);
+        facts.takers.clone_from(&self.takers);
+    }
+
+    /// Records the start of a large copy.
+    pub fn record_copy(&mut self, from: NodeId, to: Option<NodeId>, now_ms: u64) {
+        self.givers.insert(from);
+        self.takers.extend(to);
+        self.last_copy_ms = now_ms;
+    }
+
+    /// Returns true shortly after a node has joined a cluster whose overload had already proved to be no spike.
+    pub fn is_growing(&self, now_ms: u64) -> bool {
+        now_ms - self.members_since_ms <= GROWTH_MS
+            && self.busy_since_ms.is_some_and(|since_ms| since_ms + START_DELAY_MS <= self.members_since_ms)
     }
 
     /// Returns the steps of a plan that are due.
     pub fn due(&mut self, inputs: Inputs<'_>, plan: &[Step], now_ms: u64) -> Vec<Step> {
         let sources: BTreeSet<NodeId> = plan.iter().map(|step| step.source).collect();
-        self.source_since_ms.retain(|node, _| sources.contains(node));
+        // A node's next large copy is not in the plan while it waits for the previous one.
+        let Inputs { map, liveness, facts, .. } = inputs;
+        let copied = map.jobs().filter(|job| is_copying(job)).map(|job| ShardId(job.shard));
+        let senders: BTreeSet<&NodeId> = copied
+            .filter(|shard| liveness.is_large(*shard))
+            .filter_map(|it| liveness.leaders.get(&it))
+            .collect();
+        self.source_since_ms.retain(|node, _| sources.contains(node) || senders.contains(node));
         for node in sources {
             self.source_since_ms.entry(node).or_insert(now_ms);
         }
@@ -110,12 +121,18 @@ impl Schedule {
         let lasted_ms = |step: &Step| now_ms - self.source_since_ms[&step.source];
         let has_begun =
             self.phase != Phase::Steady || plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS);
+        let is_prompt = self.is_growing(now_ms)
+            && now_ms - self.members_since_ms >= JOIN_DELAY_MS
+            && map.members().all(|node| facts.nodes.contains_key(&node.id));
         let is_due = |step: &&Step| {
+            let is_prompt = is_prompt && liveness.is_large(step.shard);
             let copy_ms = inputs.bytes(step.shard) / COPY_BYTES_PER_MS;
             match (step.goal, &step.action) {
                 (Goal::Size, _) => has_begun,
-                (Goal::Load, Action::Move(_)) => lasted_ms(step) >= CALM_DELAY_MS + copy_ms,
-                (_, Action::Move(_)) => {
+                (Goal::Relief, Action::Move(..)) if is_prompt => true,
+                (Goal::Relief, Action::Split(_)) if is_prompt && self.phase == Phase::Steady => true,
+                (Goal::Load, Action::Move(..)) => lasted_ms(step) >= CALM_DELAY_MS + copy_ms,
+                (_, Action::Move(..)) => {
                     let lasted_ms = lasted_ms(step);
                     has_begun && lasted_ms >= MOVE_DELAY_MS && lasted_ms.max(overload_ms) >= copy_ms
                 }

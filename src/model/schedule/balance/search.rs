@@ -15,6 +15,8 @@ const SOURCE_MIN: f64 = 0.6;
 const MINOR_SHARE: f64 = 0.2;
 /// A move for size may raise the use of a node's processors up to this share. No busy node makes it a source then.
 const CALM: f64 = 0.45;
+/// Large copies change their direction only if that lowers the cost of the layout to this share.
+const REVERSAL_COST: f64 = 0.85;
 
 /// What a step must achieve.
 #[derive(Clone, Copy)]
@@ -35,6 +37,8 @@ pub(super) struct Search {
     pub phase: Phase,
     /// Load takes priority over fullness.
     pub is_urgent: bool,
+    /// No giver takes a large replica, and no taker gives one.
+    keeps_direction: bool,
     /// The load at which a node would use [`CALM`] of its processors.
     calm_load: f64,
 }
@@ -53,7 +57,7 @@ impl Search {
         let used = facts.nodes.values().map(|node| node.processors.utilization()).fold(0.01, f64::max);
         let is_urgent = has_busy_node || facts.phase == Phase::Relieving;
         let calm_load = layout.peak(Resource::Work) * CALM / if is_urgent { 1.0 } else { used };
-        Search { phase: facts.phase, is_urgent, calm_load }
+        Search { phase: facts.phase, is_urgent, keeps_direction: is_urgent, calm_load }
     }
 
     /// Returns the search that follows the first step.
@@ -75,6 +79,24 @@ impl Search {
         let mut steps = 0;
         while self.pass(layout, resource, true, &mut steps) {}
         steps
+    }
+
+    /// Moves large replicas against their recent direction, if no other copy remains and the gain is worth it. Returns
+    /// true if it has made a step.
+    pub fn reverse(self, layout: &mut Layout<'_>) -> bool {
+        if !self.keeps_direction
+            || layout.inputs.facts.takers.is_empty()
+            || layout.pieces.iter().any(Piece::has_large_copy)
+        {
+            return false;
+        }
+        let mut reversed = layout.clone();
+        Search { keeps_direction: false, ..self }.run(&mut reversed, Resource::Work);
+        let is_worthwhile = reversed.cost() < layout.cost() * REVERSAL_COST;
+        if is_worthwhile {
+            *layout = reversed;
+        }
+        is_worthwhile
     }
 
     /// Relieves each site for as long as that is possible. Returns true if it has made a step.
@@ -121,7 +143,12 @@ impl Search {
 
     /// Returns by how much the higher of the two sites falls if `amount` moves, provided that this is worthwhile.
     fn gain(self, layout: &Layout<'_>, resource: Resource, change: Change, amount: f64) -> Option<f64> {
-        let margins = self.margins(resource);
+        let mut margins = self.margins(resource);
+        let piece = &layout.pieces[change.piece];
+        // A small gain is not worth the work that a large copy displaces.
+        if resource == Resource::Work && piece.is_large() && !piece.sites.contains(&change.to) {
+            margins.gain = STEADY_LOAD.gain;
+        }
         let from = &layout.sites[change.from];
         let to = &layout.sites[change.to];
         let before = from.level(resource);
@@ -165,9 +192,7 @@ impl Search {
             let piece = &layout.pieces[*index];
             let amount = piece.amount(resource, from);
             let price = match resource {
-                // A shard makes one migration at a time, so a second one has to wait.
-                Resource::Work if piece.first_move.is_some() => 1.5 * (piece.bytes + MIGRATION_BYTES),
-                Resource::Work => piece.bytes + MIGRATION_BYTES,
+                Resource::Work => price_of_relief(layout, piece, from),
                 Resource::Bytes if piece.bytes < LARGE_BYTES as f64 => continue,
                 Resource::Bytes => 1.0,
             };
@@ -205,7 +230,8 @@ impl Search {
                     && (piece.leader != change.from || can_lead(layout, piece, change.to))
             }
             Resource::Bytes => {
-                let caution = if self.phase == Phase::Steady { 0.85 } else { 1.0 };
+                let is_cautious = self.phase == Phase::Steady || self.is_urgent && piece.is_large();
+                let caution = if is_cautious { 0.85 } else { 1.0 };
                 let load_max = from.level(Resource::Work).max(self.calm_load) * caution;
                 let region =
                     piece.facts.and_then(|it| it.region.as_ref()).filter(|_| piece.leader == change.from);
@@ -215,8 +241,19 @@ impl Search {
         };
         // The target needs space for compactions too.
         let fits = to.free_bytes >= 2.0 * piece.bytes && !piece.sites.contains(&change.to);
-        suits_both && fits && !layout.inputs.facts.avoided.contains(&to.id)
+        let is_reversal = self.keeps_direction && piece.is_large() && (from.is_taker || to.is_giver);
+        suits_both && fits && !is_reversal && !layout.inputs.facts.avoided.contains(&to.id)
     }
+}
+
+/// Returns the cost of moving the replica on `from`, in bytes.
+fn price_of_relief(layout: &Layout<'_>, piece: &Piece<'_>, from: usize) -> f64 {
+    // A shard makes one migration at a time, so a second one has to wait.
+    let wait = if piece.first_move.is_some() || piece.has_large_copy() { 1.5 } else { 1.0 };
+    // Leadership follows a large copy, which therefore relieves the leader's site too.
+    let level = |at: usize| layout.sites[at].level(Resource::Work);
+    let leader_share = if piece.is_large() { (level(piece.leader) / level(from)).min(1.0) } else { 1.0 };
+    (piece.bytes + MIGRATION_BYTES) * wait * (3.0 / (2.0 + leader_share))
 }
 
 /// Returns the work below which a replica is not worth copying: beside much busier ones, all such replicas together
@@ -229,7 +266,7 @@ fn negligible_work(layout: &Layout<'_>, at: usize) -> f64 {
     if minor < amounts.sum::<f64>() * MINOR_SHARE { limit } else { 0.0 }
 }
 
-fn can_lead(layout: &Layout<'_>, piece: &Piece<'_>, at: usize) -> bool {
+pub(super) fn can_lead(layout: &Layout<'_>, piece: &Piece<'_>, at: usize) -> bool {
     let site = &layout.sites[at];
     let Some(facts) = piece.facts.filter(|_| piece.can_transfer && site.is_available && site.can_take_work)
     else {
@@ -256,6 +293,8 @@ fn apply(
         return layout.change(index, |piece| piece.leader = to);
     }
     let is_dependent = layout.sites[from].has_taken || layout.sites[to].has_given;
+    layout.sites[from].is_giver |= layout.pieces[index].is_large();
+    layout.sites[to].is_taker |= layout.pieces[index].is_large();
     layout.sites[to].free_bytes -= layout.pieces[index].bytes;
     layout.change(index, |piece| {
         let first = piece.first_move.get_or_insert(PlannedMove { from, to, is_dependent, resource, rank });

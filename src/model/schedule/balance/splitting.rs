@@ -6,8 +6,8 @@ use super::facts::Phase;
 use super::layout::{Layout, Piece, Resource};
 use super::search::Search;
 use super::split_points::SplitPoint;
-use crate::data::key::Key;
 use crate::id::NodeId;
+use crate::schedule::ledger::Change;
 use crate::schedule::placement::has_final_voters;
 use crate::schedule::sizing::SHARDS_MAX;
 
@@ -24,34 +24,43 @@ const FULLNESS_MAX: f64 = 1.15;
 /// A smaller shard is not split to balance the data, and neither is any for an excess below half of this.
 const SPLIT_MIN_BYTES: f64 = (256 << 20) as f64;
 
-/// Returns the pieces to split for their load, with their keys. `balanced` is `start` after the steps that need no split.
-pub(super) fn for_load(
-    start: &Layout<'_>,
-    balanced: &Layout<'_>,
+/// The splits for load, and the layout that they allow.
+pub(super) struct Division<'a> {
+    /// The pieces with their points, which ascend.
+    pub splits: Vec<(usize, Vec<SplitPoint>)>,
+    pub layout: Layout<'a>,
+}
+
+/// Returns the splits that spread the load best, if any do. `balanced` is `start` after the steps that need no split.
+pub(super) fn for_load<'a>(
+    start: &Layout<'a>,
+    balanced: &Layout<'a>,
     search: Search,
     busy: &BTreeSet<NodeId>,
-) -> Vec<(usize, Vec<Key>)> {
+) -> Option<Division<'a>> {
     let peak = start.relievable().map(|site| site.level(Resource::Work)).fold(0.0, f64::max);
     let mut highest = start.relievable().filter(|site| site.level(Resource::Work) >= NEAR_PEAK * peak);
     if !start.inputs.splits_for_load() || !highest.any(|site| busy.contains(&site.id)) {
-        return Vec::new();
+        return None;
     }
     let smallest = start.available().map(|site| site.capacity(Resource::Work)).fold(f64::MAX, f64::min);
-    let unit = smallest * start.mean_leader_load();
-    // A shard cannot be split while it is copied, and its parts would not be pinned.
+    let unit = smallest * start.mean_load(|piece| piece.work.of_leader());
+    let share = smallest * start.mean_load(|it| it.work.leading + it.work.following * it.sites.len() as f64);
+    // A shard cannot be split while it is copied.
     let is_free = |piece: &Piece<'_>| {
         start.inputs.map.job(piece.shard.id).is_none_or(has_final_voters)
-            && !start.inputs.facts.pinned.contains(&piece.shard.id)
+            && start.inputs.facts.ledger.allows(piece.shard.id, Change::BalanceSplit)
     };
+    // While whole shards move, only those are split whose leader would exceed a node's share.
+    let has_copies = balanced.pieces.iter().any(Piece::has_large_copy);
     let mut limit: Option<f64> = None;
-    let mut best = Vec::new();
-    for size in PART_SIZES {
-        let pieces = start
-            .pieces
-            .iter()
-            .map(|piece| if is_free(piece) { choose_points(piece, size * unit) } else { Vec::new() });
-        let splits: Vec<(usize, Vec<&SplitPoint>)> =
-            pieces.enumerate().filter(|(_, it)| !it.is_empty()).collect();
+    let mut best = None;
+    for size in PART_SIZES.into_iter().take(if has_copies { 1 } else { PART_SIZES.len() }) {
+        let parts =
+            |work: f64| if has_copies { (work / share - EQUAL_WITHIN).ceil() } else { work / (size * unit) };
+        let free = start.pieces.iter().enumerate().filter(|(_, piece)| is_free(piece));
+        let splits = free.map(|(index, piece)| (index, choose_points(piece, parts(piece.work.of_leader()))));
+        let splits: Vec<(usize, Vec<SplitPoint>)> = splits.filter(|(_, it)| !it.is_empty()).collect();
         if splits.is_empty() {
             continue;
         }
@@ -71,23 +80,22 @@ pub(super) fn for_load(
         if tried.cost() < *limit && tried.pieces.len() < SHARDS_MAX {
             // Smaller parts must be clearly better again.
             *limit = tried.cost() * 0.95;
-            best = splits;
+            best = Some(Division { splits, layout: tried });
         }
     }
-    let keys = |points: Vec<&SplitPoint>| points.into_iter().map(|point| point.key.clone()).collect();
-    best.into_iter().map(|(index, points)| (index, keys(points))).collect()
+    best
 }
 
-/// Returns the points that divide a piece into parts with about `part_work` each, and possibly a smaller last one.
-fn choose_points<'a>(piece: &Piece<'a>, part_work: f64) -> Vec<&'a SplitPoint> {
+/// Returns the points that divide a piece into `parts` of equal work. A fraction stands for a smaller last part.
+fn choose_points(piece: &Piece<'_>, parts: f64) -> Vec<SplitPoint> {
     let Some(Ok(points)) = piece.facts.map(|facts| &facts.split_points) else { return Vec::new() };
-    let exact = (piece.work.of_leader() / part_work).clamp(1.0, PARTS_MAX);
+    let exact = parts.clamp(1.0, PARTS_MAX);
     let parts = if (exact / exact.round() - 1.0).abs() <= EQUAL_WITHIN { exact.round() } else { exact };
     let nearest = |n: usize| {
         let distance = |point: &SplitPoint| (point.below - n as f64 / parts).abs();
         points.iter().min_by(|one, other| distance(one).total_cmp(&distance(other)))
     };
-    let mut chosen: Vec<&SplitPoint> = (1..parts.ceil() as usize).filter_map(nearest).collect();
+    let mut chosen: Vec<SplitPoint> = (1..parts.ceil() as usize).filter_map(nearest).cloned().collect();
     chosen.dedup();
     chosen
 }
@@ -106,7 +114,9 @@ pub(super) fn for_size(layout: &Layout<'_>, search: Search) -> Option<(usize, us
         return None;
     }
     let bytes = |index: &usize| layout.pieces[*index].bytes;
-    let movable = site.pieces.iter().copied().filter(|index| layout.pieces[*index].can_move);
+    let is_free =
+        |it: &Piece<'_>| it.can_move && layout.inputs.facts.ledger.allows(it.shard.id, Change::BalanceSplit);
+    let movable = site.pieces.iter().copied().filter(|index| is_free(&layout.pieces[*index]));
     let largest = movable.max_by(|one, other| bytes(one).total_cmp(&bytes(other)))?;
     let mut tried = layout.clone();
     // Halves can still be too large. The next plan then splits one of those.

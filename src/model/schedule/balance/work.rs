@@ -16,6 +16,9 @@ const APPLY_BYTE_NS: u64 = 4;
 const PROPOSE_NS: u64 = 11_000;
 const PROPOSE_BYTE_NS: u64 = 3;
 
+/// A report averages the work of at least this period.
+pub const LOAD_WINDOW_MS: u64 = 3500;
+
 /// A node that has used this share of the processor time that it can get is busy.
 pub const BUSY: f64 = 0.8;
 /// A node can take no work if other processes take this share of its capacity and leave less than this share unused.

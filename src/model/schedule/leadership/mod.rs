@@ -1,22 +1,10 @@
-//! Leader balancing: validates manual leadership transfers, and chooses automatic transfers to less loaded
-//! voters.
+//! Leader balancing by count: validates manual leadership transfers, and spreads the leaders that no load places.
 //!
-//! A shard's leader does most of its work: it assigns timestamps, replicates entries and serves every
-//! linearizable read. A leadership transfer pauses the shard for milliseconds and copies no data, so it is
-//! the first means of spreading load.
-//!
-//! *By load*: a transfer moves load to another node without changing its amount, so [`plan_transfers`] can
-//! predict the result. It proposes a transfer only if a node is well above the mean, and so much busier than
-//! the target that the shard will not be transferred back. A single hot shard is never passed back and forth,
-//! because that would only move the hot spot.
-//!
-//! *By count*: once the load is balanced, nearly idle shards are spread evenly, so that future load falls on
-//! all nodes. A busy node receives none of them. These transfers cannot make a node busy, so they trigger no
-//! transfers by load. Their result is predictable, so many run at once, provided that they succeed. The
-//! number is limited because each transferred shard stays awake for a while, which costs resources on all its
-//! nodes.
-//!
-//! A transferred shard stays with its new leader for a cooldown period ([`TRANSFER_COOLDOWN_MS`]).
+//! A shard's leader does most of its work, and a leadership transfer copies no data. The leaders of shards with
+//! significant load are placed by their work ([`super::planner`]). The others are spread evenly, so that future load
+//! falls on all nodes. The shards with the fewest requests move first, and a node with far more than its share of the
+//! requests receives none. The result is predictable, so many transfers run at once. Their number is limited because each
+//! transferred shard stays awake for a while, which costs resources on all its nodes.
 //!
 //! ## Invariants and what guards each
 //!
@@ -36,14 +24,11 @@ use super::silence::Silence;
 use crate::id::{NodeId, ReplicaId, ShardId, format_nodes};
 use crate::metadata::map::{NodeState, Replica, Role, Shard, ShardMap};
 
-/// After a transfer by load, the shard is not transferred again for this many milliseconds.
-pub const TRANSFER_COOLDOWN_MS: u64 = 60_000;
 /// A node within this percentage of the mean counts as balanced.
 const TOLERANCE_PERCENT: u64 = 20;
 /// The weight of a node that has no configured weight.
 const DEFAULT_WEIGHT: u64 = 100;
-/// The smallest load that justifies a transfer, in operations per second. Shards below it are balanced by
-/// count.
+/// Fewer operations per second are negligible.
 const MIN_LOAD_PER_S: u64 = 200;
 /// Maximum number of simultaneous transfers when balancing by count. Each takes milliseconds and one
 /// election.
@@ -129,7 +114,7 @@ pub fn transfer_target(
     }
 }
 
-/// A shard's current leader and load.
+/// A user shard's current leader and load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardLoad {
     /// The shard.
@@ -156,9 +141,8 @@ pub struct LeaderTransfer {
     pub heir: ReplicaId,
 }
 
-/// Returns the transfers that best balance the nodes, if any is worthwhile. The result is one transfer by
-/// load or, once the load is balanced, up to `batch_max` transfers by count, whose combined load is below the
-/// limit for one idle shard.
+/// Returns up to `batch_max` transfers that spread the leaders. There are several only if their combined load is
+/// negligible.
 pub fn plan_transfers(
     map: &ShardMap,
     liveness: &Liveness,
@@ -176,13 +160,9 @@ pub(crate) fn choose_transfers(
     batch_max: usize,
 ) -> Vec<LeaderTransfer> {
     let mut loads = NodeLoads::new(map, shard_loads);
-    if let Some((_, transfer)) = best(&possible, |shard_load, to| loads.load_gain(shard_load, to)) {
-        return vec![transfer];
-    }
     let (mut all, mut per_s) = (Vec::new(), 0);
     while all.len() < batch_max
-        && let Some((shard_load, transfer)) =
-            best(&possible, |shard_load, to| loads.count_gain(shard_load, to))
+        && let Some((shard_load, transfer)) = best(&possible, &loads)
     {
         loads.apply_transfer(shard_load, transfer.to);
         all.push(transfer);
@@ -217,19 +197,13 @@ pub(crate) fn possible_transfers<'a>(
     shard_loads.iter().filter(|shard_load| !shard_load.stays).flat_map(of).collect()
 }
 
-/// Returns the first transfer with the highest gain.
+/// Returns the first transfer with the highest gain and the fewest requests.
 fn best<'a>(
     possible: &[(&'a ShardLoad, LeaderTransfer)],
-    gain: impl Fn(&ShardLoad, NodeId) -> Option<u64>,
+    loads: &NodeLoads,
 ) -> Option<(&'a ShardLoad, LeaderTransfer)> {
-    let mut best: Option<(u64, (&ShardLoad, LeaderTransfer))> = None;
-    for (shard_load, transfer) in possible {
-        let Some(gain) = gain(shard_load, transfer.to) else { continue };
-        if best.as_ref().is_none_or(|(most, _)| gain > *most) {
-            best = Some((gain, (shard_load, *transfer)));
-        }
-    }
-    best.map(|(_, of)| of)
+    let gains = possible.iter().filter_map(|it| Some((loads.count_gain(it.0, it.1.to)?, *it)));
+    gains.min_by_key(|(gain, (load, _))| (std::cmp::Reverse(*gain), load.per_s)).map(|(_, best)| best)
 }
 
 /// The load that each member carries as a leader.
@@ -246,8 +220,7 @@ struct NodeLoads {
 struct NodeLoad {
     weight: u64,
     per_s: u64,
-    /// The number of shards that the node leads. The meta shard is not counted, because clients rarely access
-    /// it.
+    /// The number of shards that the node leads.
     shards: u64,
 }
 
@@ -271,7 +244,7 @@ impl NodeLoads {
             let weight = || map.node(shard_load.leader).map_or(DEFAULT_WEIGHT as u32, |node| node.weight);
             let leader = nodes.entry(shard_load.leader).or_insert_with(|| node_load(weight()));
             leader.per_s += shard_load.per_s;
-            leader.shards += u64::from(shard_load.shard != ShardId::META);
+            leader.shards += 1;
         }
         let sum = |of: fn(&NodeLoad) -> u64| nodes.values().map(of).sum::<u64>();
         let all = NodeLoad { weight: sum(|node| node.weight).max(1), per_s: 0, shards: 0 };
@@ -298,30 +271,14 @@ impl NodeLoads {
         self.mean_pressure + (self.mean_pressure * TOLERANCE_PERCENT / 100).max(MIN_LOAD_PER_S)
     }
 
-    /// Returns by how much a transfer of this shard to `to` would reduce the load of the busier of the two
-    /// nodes, or `None` if the transfer is not worthwhile.
-    fn load_gain(&self, shard_load: &ShardLoad, to: NodeId) -> Option<u64> {
-        let (from, to) = (self.nodes.get(&shard_load.leader)?, self.nodes.get(&to)?);
-        let now = from.pressure(from.per_s);
-        if now <= self.busy_above() {
-            return None;
-        }
-        let after =
-            from.pressure(from.per_s - shard_load.per_s).max(to.pressure(to.per_s + shard_load.per_s));
-        let gain = now.checked_sub(after)?;
-        // If the gain is less than half of the moved load, a small change in load would reverse the transfer.
-        (gain >= MIN_LOAD_PER_S.max(from.pressure(shard_load.per_s) / 2)).then_some(gain)
-    }
-
-    /// Returns by how much a transfer of a nearly idle shard to `to` would improve the balance by count, or
+    /// Returns by how much a transfer of this shard to `to` would improve the balance by count, or
     /// `None` if the transfer is not worthwhile. The quantity to minimize is the sum over all nodes of the
     /// squared shard count divided by the weight.
     fn count_gain(&self, shard_load: &ShardLoad, to: NodeId) -> Option<u64> {
         let (from, to) = (self.nodes.get(&shard_load.leader)?, self.nodes.get(&to)?);
-        let is_light = from.pressure(shard_load.per_s) < MIN_LOAD_PER_S;
-        let is_free = to.pressure(to.per_s + shard_load.per_s)
-            <= self.max_pressure.max(MIN_LOAD_PER_S).min(self.busy_above());
-        if shard_load.shard == ShardId::META || !is_light || !is_free {
+        let is_free = to.pressure(to.per_s) <= self.busy_above()
+            && to.pressure(to.per_s + shard_load.per_s) <= self.max_pressure.max(MIN_LOAD_PER_S);
+        if !is_free {
             return None;
         }
         let off = self.mean_share * TOLERANCE_PERCENT / 100;

@@ -45,7 +45,8 @@
 //! - With three regions, no region holds two of a user shard's three voters: guarded by
 //!   `model::schedule::placement::tests::regions::any_three_regions_survive_the_loss_of_one`.
 //! - Concurrent copying stays within the limits, and never targets an unresponsive node: guarded by
-//!   `tests::running_jobs_count_toward_the_limits`, `tests::nothing_is_copied_to_an_unresponsive_node`.
+//!   `tests::running_jobs_count_toward_the_limits`, `tests::nothing_is_copied_to_an_unresponsive_node`,
+//!   `tests::a_node_sends_one_large_copy_at_a_time`.
 
 mod policy;
 mod selection;
@@ -82,6 +83,9 @@ pub const JOBS_MAX: usize = 16;
 /// Maximum number of concurrent jobs that copy to the same node, and of migrations that copy from the same
 /// node.
 pub const JOBS_PER_NODE_MAX: usize = 4;
+/// A node sends one copy of at least this size at a time. Several would all finish late, and each relieves its node only
+/// at its end.
+pub const LARGE_COPY_BYTES: u64 = 64 << 20;
 /// Rebalancing starts no migration while this many are running or can still be undone. The overall limit is
 /// higher, so that administrators can always request migrations.
 pub const UNDOABLE_MIGRATIONS_MAX: usize = 32;
@@ -101,6 +105,8 @@ pub struct Liveness {
     pub room_bytes: BTreeMap<NodeId, u64>,
     /// The approximate size of one replica of each shard, in bytes.
     pub stored_bytes: BTreeMap<ShardId, u64>,
+    /// The node that leads each shard, and therefore sends its copies.
+    pub leaders: BTreeMap<ShardId, NodeId>,
     /// The nodes that must not receive leadership, for example because their disks are nearly full or slow,
     /// their links are broken, or they are stopping.
     pub unfit: BTreeSet<NodeId>,
@@ -120,6 +126,8 @@ pub struct Limits {
     pub kept: usize,
     /// Maximum number of jobs that copy to one node, and of migrations away from one node.
     pub jobs_per_node: usize,
+    /// Maximum number of large copies that one node sends.
+    pub large_copies: usize,
 }
 
 /// A proposed change to the replicas of one shard.
@@ -195,6 +203,11 @@ impl Liveness {
         !self.unfit.contains(&next) && self.hears.get(&leader).is_none_or(|heard| heard.contains(&next))
     }
 
+    /// Returns true if a copy of `shard` has at least [`LARGE_COPY_BYTES`].
+    pub fn is_large(&self, shard: ShardId) -> bool {
+        self.stored_bytes.get(&shard).is_some_and(|bytes| *bytes >= LARGE_COPY_BYTES)
+    }
+
     /// If `node` lacks the disk space for `shard`, returns the needed and the free bytes. Returns `None` if
     /// the space suffices or is unknown.
     pub fn disk_shortfall(&self, node: NodeId, shard: ShardId) -> Option<(u64, u64)> {
@@ -208,12 +221,23 @@ impl Limits {
     pub fn of(settings: &Settings) -> Limits {
         let migrations =
             usize::try_from(settings.max_concurrent_migrations).expect("the setting's range fits in usize");
-        Limits { jobs: JOBS_MAX, migrations, kept: UNDOABLE_MIGRATIONS_MAX, jobs_per_node: JOBS_PER_NODE_MAX }
+        Limits {
+            jobs: JOBS_MAX,
+            migrations,
+            kept: UNDOABLE_MIGRATIONS_MAX,
+            jobs_per_node: JOBS_PER_NODE_MAX,
+            large_copies: 1,
+        }
     }
 
     /// No limits, as used for forecasts.
-    pub const NONE: Limits =
-        Limits { jobs: usize::MAX, migrations: usize::MAX, kept: usize::MAX, jobs_per_node: usize::MAX };
+    pub const NONE: Limits = Limits {
+        jobs: usize::MAX,
+        migrations: usize::MAX,
+        kept: usize::MAX,
+        jobs_per_node: usize::MAX,
+        large_copies: usize::MAX,
+    };
 }
 
 impl Reason {
@@ -227,6 +251,11 @@ impl Proposal {
     /// Returns true if the proposal moves a replica between two healthy nodes.
     pub fn is_migration(&self) -> bool {
         self.reason.migrates() && self.add.is_some() && self.remove.is_some()
+    }
+
+    /// Returns true if the proposal restores a shard's replicas or voters.
+    pub fn is_repair(&self) -> bool {
+        !self.reason.migrates() && self.reason != Reason::Shrink
     }
 
     /// Returns the record of the job that makes this change. `replica` is the ID that is reserved for the new
@@ -292,6 +321,11 @@ fn is_idle_migration(job: &JobRecord) -> bool {
         .is_some_and(|migration| has_final_voters(job) || migration.direction() == Direction::Paused)
 }
 
+/// Returns true while a job is filling a new replica.
+pub(crate) fn is_copying(job: &JobRecord) -> bool {
+    job.add.is_some() && !has_final_voters(job) && !is_idle_migration(job)
+}
+
 /// Returns each node's share, and the number of replicas that it will hold once all jobs in progress have
 /// finished. Shards whose class has placement options are not counted.
 pub fn balance(map: &ShardMap, settings: &Settings, liveness: &Liveness) -> Balance {
@@ -319,6 +353,20 @@ pub fn can_start(map: &ShardMap, settings: &Settings, liveness: &Liveness, propo
 /// is not included.
 pub fn plan(map: &ShardMap, settings: &Settings, liveness: &Liveness) -> Vec<Proposal> {
     plan_within(map, settings, liveness, Limits::of(settings))
+}
+
+/// Like [`plan`], but an avoided node receives only the repairs that no other node can receive.
+pub fn plan_required(
+    map: &ShardMap,
+    settings: &Settings,
+    liveness: &Liveness,
+    avoided: &BTreeSet<NodeId>,
+) -> Vec<Proposal> {
+    let proposals = plan_avoiding(map, settings, liveness, Limits::of(settings), avoided);
+    if !proposals.is_empty() || avoided.is_empty() {
+        return proposals;
+    }
+    plan(map, settings, liveness).into_iter().filter(Proposal::is_repair).collect()
 }
 
 /// Like [`plan`], but with explicit limits.
@@ -385,6 +433,10 @@ struct Planner<'a> {
     incoming: BTreeMap<NodeId, usize>,
     /// The number of migrations away from each node. Other jobs are not counted.
     outgoing: BTreeMap<NodeId, usize>,
+    /// The sender of each large copy, and whether that copy is a migration.
+    senders: Vec<(NodeId, bool)>,
+    /// The nodes that take over leadership before a move starts.
+    next_leaders: BTreeMap<ShardId, NodeId>,
     avoided: BTreeSet<NodeId>,
 }
 
@@ -402,11 +454,15 @@ impl<'a> Planner<'a> {
             kept: 0,
             incoming: BTreeMap::new(),
             outgoing: BTreeMap::new(),
+            senders: Vec::new(),
+            next_leaders: BTreeMap::new(),
             avoided: BTreeSet::new(),
         };
         for job in map.jobs().filter(|job| job.shard != ShardId::META.0) {
             let runs = usize::from(!is_idle_migration(job));
             planner.running += runs;
+            let sender = planner.large_sender(ShardId(job.shard)).filter(|_| is_copying(job));
+            planner.senders.extend(sender.map(|node| (node, job.migration.is_some())));
             if let Some(migration) = &job.migration {
                 planner.migrating += runs;
                 planner.kept += 1;
@@ -432,6 +488,8 @@ impl<'a> Planner<'a> {
 
     fn start(&mut self, proposal: &Proposal) {
         self.running += 1;
+        let sender = proposal.add.and(self.large_sender(proposal.shard));
+        self.senders.extend(sender.map(|node| (node, proposal.is_migration())));
         proposal.add.into_iter().for_each(|node| self.count_incoming(proposal.shard, node));
         let gone = self.source_node(proposal);
         gone.into_iter().for_each(|node| self.groups.balance_mut(proposal.shard).take(node));
@@ -447,8 +505,22 @@ impl<'a> Planner<'a> {
         Some(self.map.shard(proposal.shard)?.replica(proposal.remove?)?.node)
     }
 
-    /// Returns true if the limits on migrations allow this proposal.
+    /// Returns the node that sends the copies of a shard, if they are large.
+    fn large_sender(&self, shard: ShardId) -> Option<NodeId> {
+        let leader = self.next_leaders.get(&shard).or(self.liveness.leaders.get(&shard));
+        leader.copied().filter(|_| self.liveness.is_large(shard))
+    }
+
+    /// Returns true if the limits on large copies and on migrations allow this proposal.
     fn can_start(&self, proposal: &Proposal) -> bool {
+        let sender = proposal.add.and(self.large_sender(proposal.shard));
+        // A migration can be throttled, so no repair waits for one.
+        let is_ahead = |(node, is_migration): &&(NodeId, bool)| {
+            Some(*node) == sender && (proposal.is_migration() || !is_migration)
+        };
+        if self.senders.iter().filter(is_ahead).count() >= self.limits.large_copies {
+            return false;
+        }
         let sends = |node: NodeId| self.outgoing.get(&node).copied().unwrap_or(0);
         let is_free = |node: NodeId| sends(node) < self.limits.jobs_per_node;
         let limits = self.limits;

@@ -45,7 +45,8 @@ pub fn rebalance(
     pinned: &BTreeSet<ShardId>,
     limits: Limits,
 ) -> Vec<Proposal> {
-    Rebalancer::new(map, settings, liveness, limits).map_or(Vec::new(), |it| it.by_count(pinned, &|_| true))
+    Rebalancer::new(map, settings, liveness, limits)
+        .map_or(Vec::new(), |it| it.by_count(&|shard| pinned.contains(&shard), &|_| true))
 }
 
 /// Starts rebalancing migrations within the limits on concurrent copying.
@@ -64,9 +65,13 @@ impl<'a> Rebalancer<'a> {
     }
 
     /// Spreads the shards for which `counts` is true, and those that violate the zone constraint.
-    pub fn by_count(mut self, pinned: &BTreeSet<ShardId>, counts: &dyn Fn(ShardId) -> bool) -> Vec<Proposal> {
+    pub fn by_count(
+        mut self,
+        is_held: &dyn Fn(ShardId) -> bool,
+        counts: &dyn Fn(ShardId) -> bool,
+    ) -> Vec<Proposal> {
         let map = self.0.map;
-        let stays = |shard: &Shard| map.job(shard.id).is_some() || pinned.contains(&shard.id);
+        let stays = |shard: &Shard| map.job(shard.id).is_some() || is_held(shard.id);
         let mut targets: Vec<(&Shard, Vec<NodeId>)> = Vec::new();
         for group in &self.0.groups.all {
             let mut shards = group.shards.clone();
@@ -84,6 +89,11 @@ impl<'a> Rebalancer<'a> {
         }
         let movable = targets.into_iter().filter(|(shard, _)| !stays(shard));
         movable.filter_map(|(shard, wanted)| self.start(shard, &wanted)).collect()
+    }
+
+    /// Counts `node` as the sender of a shard's next copy.
+    pub fn expect_leader(&mut self, shard: ShardId, node: NodeId) {
+        self.0.next_leaders.insert(shard, node);
     }
 
     /// Returns the migration of one replica, if it is allowed and can start now.

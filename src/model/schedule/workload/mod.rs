@@ -123,7 +123,7 @@ impl Preferences {
         let follow_workload_after_ms = settings.follow_workload_after_ms / PERFORMANCE_DIVISOR;
         let eager = Settings { follow_workload_after_ms, ..settings.clone() };
         let idle = RegionRates::new();
-        for load in loads.iter().filter(|load| load.shard != ShardId::META) {
+        for load in loads {
             let settings =
                 if policy(map, load.shard).strategy == Placement::Performance { &eager } else { settings };
             let smoothing_ms = (settings.follow_workload_after_ms / SMOOTHING_DIVISOR).max(1);

@@ -60,7 +60,7 @@ impl Controller {
             },
         };
         if let Some(What::Shard(id)) = request.what {
-            sentences.extend(self.state.sizer.explain_refusal(ShardId(id)));
+            sentences.extend(self.state.planner.explain(ShardId(id)));
         }
         Ok(AdminReply { sentences, ..AdminReply::default() })
     }

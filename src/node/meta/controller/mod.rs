@@ -11,16 +11,14 @@
 //! | Responsibility | Module | Rules |
 //! |---|---|---|
 //! | keep the shard map consistent with what shards and nodes report | [`shards::map_repair`] | `job::shard_record` |
-//! | place replicas on nodes | [`shards::placement`] | `placement` |
+//! | start automatic transfers, splits, moves and merges | `planning`, [`shards::placement`] | `planner` |
 //! | record the labels of nodes; move idle shards to the cold tier | [`members::labels`], [`shards::tiering`] | `label`, `tiering` |
 //! | execute jobs: membership changes, splits and merges | [`shards::jobs`], [`shards::membership_changes`], [`shards::splits`], [`shards::merges`] | `job` |
 //! | report stalled jobs, and end those that block a repair | `stalls` | `stall` |
 //! | run operators' migrations and plans | [`shards::migrations`], [`shards::plans`] | `job::migration`, `job::plan` |
 //! | recover shards that have lost their quorum | [`shards::recovery_plans`], [`shards::recoveries`] | `recovery` |
-//! | split and merge shards automatically | [`shards::sizing`] | `sizing` |
 //! | change data classes, and split shards at their prefixes | [`shards::classes`] | `class` |
-//! | balance load and size | `balancing` | `balance` |
-//! | balance the leadership of idle shards, and follow the workload | [`shards::leadership`] | `leadership`, `workload` |
+//! | transfer leadership | [`shards::leadership`] | `leadership` |
 //! | set marked replicas aside | [`shards::damage`] | `scrub` |
 //! | open a new cluster, and remove members that were replaced | [`members::formation`] | `formation` |
 //! | change the rules for writes | [`records::fences`], [`records::schemas`] | `fence` |
@@ -59,7 +57,6 @@ use std::time::Duration;
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::reports::can_stop::expedite_repairs;
-use nodenomad_model::schedule::balance::{Facts, Inputs};
 use nodenomad_model::schedule::placement::Liveness;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
@@ -74,12 +71,9 @@ use crate::metadata_view::{ClusterMetadata, ClusterView};
 use members::upgrade::UpgradeTracker;
 use records::backups::LocationProbes;
 use records::data_jobs::JobActivities;
-use shards::balancing::LoadBalancer;
-use shards::leadership::LeaderBalancer;
 use shards::migration_progress::ProgressTracker;
-use shards::placement::RebalanceCache;
 use shards::placement_client::PlacementClient;
-use shards::sizing::ShardSizer;
+use shards::planning::SharedPlanner;
 use shards::splits::{displaced_replicas, lost_child_replicas};
 use shards::stalls::StallTracker;
 use shards::tiering::UsageTracker;
@@ -110,11 +104,8 @@ pub struct Controller {
 pub struct ControllerState {
     progress: ProgressTracker,
     stalls: StallTracker,
-    sizer: ShardSizer,
+    planner: SharedPlanner,
     usage: UsageTracker,
-    balancer: LeaderBalancer,
-    load_balancer: LoadBalancer,
-    rebalance_cache: RebalanceCache,
     upgrades: UpgradeTracker,
     location_probes: LocationProbes,
     job_activities: JobActivities,
@@ -132,11 +123,6 @@ pub struct ControllerRound<'a> {
 }
 
 impl ControllerRound<'_> {
-    /// Returns the inputs of the planner for load and size.
-    pub fn inputs<'a>(&'a self, facts: &'a Facts) -> Inputs<'a> {
-        Inputs { map: &self.cluster.map, settings: &self.cluster.settings, liveness: self.liveness, facts }
-    }
-
     /// Returns the nodes that have reported within the last few seconds.
     pub fn alive(&self) -> BTreeSet<NodeId> {
         let is_alive = |node: &NodeId| self.liveness.is_reachable(*node);
@@ -177,7 +163,7 @@ impl Controller {
                 true = job_started, if wait == IDLE_INTERVAL => {}
             }
             wait = ROUND_INTERVAL;
-            self.state.load_balancer.manual.lock().observe(&self.view.current().map, self.clock.wall_ms());
+            self.state.planner.observe(&self.view.current().map);
             if let Some(term) = self.metadata.leader_term() {
                 match self.run_round(term).await {
                     Ok(next) => wait = next,
@@ -207,19 +193,11 @@ impl Controller {
         self.report_stalled_jobs(&round);
         self.reports.record_shard_jobs(term, &cluster.map, &self.state.progress.wait_reasons());
         self.finalize_splits(&round).await?;
-        let mut facts = self.balance_facts(&round);
-        facts.avoided.extend(self.reports.blocked_stops());
-        let mut rebalancing = Box::pin(self.balance(&round, &facts)).await?;
-        if rebalancing.is_load_known {
-            self.balance_leaders(&round, &facts).await;
-        }
         self.split_at_class_boundaries(&round).await;
-        Box::pin(self.split_and_merge(&round, &facts, &mut rebalancing)).await;
         let has_plan = self.drive_plan(&round).await?;
         let is_forming = self.advance_formation(&round).await?;
         // A plan was computed for the current placement, so nothing is rebalanced during it.
-        let rebalancing = (!has_plan && !is_forming).then_some(rebalancing);
-        let has_started = self.place_replicas(&round, &facts, rebalancing).await?;
+        let has_started = Box::pin(self.plan_and_start(&round, !has_plan && !is_forming)).await?;
         let is_idle = !has_started && !has_plan && !is_forming && cluster.map.jobs().next().is_none();
         Ok(if is_idle { IDLE_INTERVAL } else { ROUND_INTERVAL })
     }

@@ -12,8 +12,7 @@ use nodenomad_net::wire::{LoadReport, LoadSplitPoint, ProcessorUse, ShardWork, S
 use nodenomad_replication::replica::Replica;
 use tokio::time::Instant;
 
-/// A report averages at least this period.
-pub const LOAD_WINDOW: Duration = Duration::from_millis(3500);
+const LOAD_WINDOW: Duration = Duration::from_millis(work::LOAD_WINDOW_MS);
 /// The window also ends after this many reports, which can follow each other closely.
 const INTERVALS_MAX: usize = 64;
 /// Split points are reported for a shard with this share of the node's work, so for at most five.

@@ -419,6 +419,10 @@ impl NodeReports {
             damaged: damaged.map(|replica| ReplicaId(replica.replica)).collect(),
             room_bytes: statuses.iter().map(disk_space).collect(),
             stored_bytes,
+            leaders: leaders::leaders(statuses)
+                .into_iter()
+                .map(|(shard, seen)| (shard, seen.leader))
+                .collect(),
         })
     }
 

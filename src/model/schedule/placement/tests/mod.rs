@@ -316,3 +316,23 @@ proptest! {
         prop_assert!(cluster.roles(0) == usual || (members, cluster.roles(0)) == (2, (2, 0)));
     }
 }
+
+#[test]
+fn a_node_sends_one_large_copy_at_a_time() {
+    let mut cluster = Cluster::single_node(6);
+    (2..=3).for_each(|node| cluster.join(node, ""));
+    cluster.converge();
+    (4..=6).for_each(|node| cluster.join(node, ""));
+    cluster.converge();
+    cluster.liveness.leaders = (1..=6).map(|shard| (ShardId(shard), NodeId(1 + shard % 2))).collect();
+    let planned = |cluster: &Cluster, bytes: u64| {
+        let stored_bytes = (1..=6).map(|shard| (ShardId(shard), bytes)).collect();
+        let liveness = Liveness { stored_bytes, ..cluster.liveness.clone() };
+        let proposals = plan(&cluster.map(), &cluster.settings, &liveness);
+        proposals.iter().filter(|proposal| proposal.shard != ShardId::META).count()
+    };
+    cluster.set_state(3, NodeState::Draining);
+    assert_eq!([LARGE_COPY_BYTES - 1, LARGE_COPY_BYTES].map(|bytes| planned(&cluster, bytes)), [4, 2]);
+    cluster.silence(3);
+    assert_eq!([LARGE_COPY_BYTES - 1, LARGE_COPY_BYTES].map(|bytes| planned(&cluster, bytes)), [6, 2]);
+}

@@ -26,10 +26,11 @@ use nodenomad_model::metadata::map::{Shard, ShardMap};
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::schedule::placement::{Derived, Liveness, Problem, leaks};
 use nodenomad_model::schedule::shard_size::can_be_large;
+use nodenomad_model::schedule::sizing::SplitPosition;
 use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply, ViewRecord};
 use prost::Message;
 
-use super::splits::{SplitPosition, check_replicas, planned_shards};
+use super::splits::{check_replicas, planned_shards};
 use crate::meta::controller::admin::AdminError;
 use crate::meta::controller::records::schemas::class_conflict;
 use crate::meta::controller::{Controller, ControllerRound};

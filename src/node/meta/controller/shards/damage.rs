@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::jobs::scrub::{self, Condition, ObservedReplica, Remedy};
 use nodenomad_model::metadata::map::{Replica, Shard};
+use nodenomad_model::schedule::ledger::Hold;
 use nodenomad_net::kind;
 use nodenomad_net::wire::placement_step::Step;
 use nodenomad_net::wire::scrub_step::Action;
@@ -47,8 +48,7 @@ impl Controller {
         for shards in marked.chunks(PARALLEL_SHARDS) {
             let mut steps = Vec::new();
             for shard in shards {
-                // The balancer does not know the marks, and could choose a marked replica.
-                self.state.balancer.record_transfer(shard.id);
+                self.state.planner.hold(shard.id, Hold::MarkedReplica);
                 steps.push(self.apply_remedy(round, shard));
             }
             join_all(steps).await;

@@ -84,12 +84,12 @@ impl Controller {
         liveness: &Liveness,
     ) -> Result<Facts, MetaError> {
         let term = self.metadata.leader_term().ok_or(MetaError::NoLocalReplica)?;
-        Ok(self.balance_facts(&ControllerRound {
+        self.planner_facts(&ControllerRound {
             term,
             cluster,
             statuses: &self.reports.statuses(term),
             liveness,
-        }))
+        })
     }
 }
 

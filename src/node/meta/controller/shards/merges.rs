@@ -14,6 +14,7 @@ use nodenomad_model::jobs::link_merge::{self, Action, LinkStatus, ReplicaStep, b
 use nodenomad_model::metadata::backup::ShardHistory;
 use nodenomad_model::metadata::map::{Shard, ShardMap};
 use nodenomad_model::metadata::system::{Counter, SystemKey};
+use nodenomad_model::schedule::ledger::Hold;
 use nodenomad_model::schedule::placement::Policy;
 use nodenomad_model::schedule::shard_size::can_be_large;
 use nodenomad_model::schedule::sizing::MERGED_MAX_BYTES;
@@ -422,7 +423,7 @@ impl Controller {
         let left = ShardId(merge.left);
         let right = ShardId(merge.right);
         tracing::warn!(%left, %right, %reason, "abandoning a merge");
-        self.state.sizer.record_refusal(left, reason.clone());
+        self.state.planner.hold(left, Hold::MergeRefused(reason.clone()));
         self.update_merge_jobs(job, JobPhase::JobRemove, MergeJob { because: reason, ..merge.clone() }).await
     }
 

@@ -4,8 +4,6 @@
 //! Each action is one compare-and-set on the job's record, where the code that drives the job picks it up.
 //! This module moves no data; `membership_changes` does.
 
-use std::collections::BTreeSet;
-
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
 use nodenomad_model::jobs::job::migration::{
@@ -14,6 +12,7 @@ use nodenomad_model::jobs::job::migration::{
 use nodenomad_model::metadata::map::{NodeState, ShardMap};
 use nodenomad_model::metadata::system::{Counter, Listing, SystemKey};
 use nodenomad_model::reports::state::MigrationState;
+use nodenomad_model::schedule::ledger::MOVE_HOLD_MS;
 use nodenomad_model::wire::{
     Direction, JobPhase, JobRecord, Migration, MigrationCheck, MigrationEnd, MigrationRecord, ReplicaRecord,
 };
@@ -30,9 +29,6 @@ const JOBS_LISTED_MAX: usize = 10_000;
 /// Maximum number of old migration records pruned when a migration ends, because a write has a limited number
 /// of operations.
 const PRUNE_BATCH_MAX: usize = 64;
-/// For this many milliseconds after a migration was reverted, the cluster does not rebalance its shard
-/// automatically.
-const REVERT_COOLDOWN_MS: u64 = 60 * 60 * 1000;
 
 impl Controller {
     /// Starts a migration. If the same migration is already in progress, returns its status.
@@ -187,15 +183,16 @@ impl Controller {
         Ok(change)
     }
 
-    /// Returns the shards with a recent migration that was reverted or failed. The cluster does not rebalance
-    /// them automatically.
-    pub(crate) fn recently_reverted(&self, map: &ShardMap) -> Result<BTreeSet<ShardId>, MetaError> {
+    /// Returns the shards with a recent migration that was reverted or failed, and for how many more milliseconds the
+    /// cluster does not rebalance them. The latest migration of a shard comes last.
+    pub(crate) fn recently_reverted(&self, map: &ShardMap) -> Result<Vec<(ShardId, u64)>, MetaError> {
         let now_ms = self.clock.wall_ms();
         let ended = self.metadata.list(Listing::Migrations, KEPT_MAX + 1)?.into_iter();
         let ended = ended.filter_map(|row| MigrationRecord::decode(row.value).ok());
-        let recent = ended.filter(|record| now_ms.saturating_sub(record.ended_at_ms) <= REVERT_COOLDOWN_MS);
-        let back = recent.filter(|record| suspends_rebalancing(map, record));
-        Ok(back.map(|record| ShardId(record.shard)).collect())
+        let left_ms =
+            |record: &MigrationRecord| MOVE_HOLD_MS.checked_sub(now_ms.saturating_sub(record.ended_at_ms));
+        let back = ended.filter(|record| suspends_rebalancing(map, record));
+        Ok(back.filter_map(|record| Some((ShardId(record.shard), left_ms(&record)?))).collect())
     }
 
     fn running_status(&self, job: &JobRecord) -> MigrationStatus {

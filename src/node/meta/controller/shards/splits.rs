@@ -14,6 +14,7 @@ use nodenomad_model::metadata::system::{Counter, SystemKey};
 use nodenomad_model::schedule::forecast::boundary_ring_position;
 use nodenomad_model::schedule::placement::Liveness;
 use nodenomad_model::schedule::shard_size::can_be_large;
+use nodenomad_model::schedule::sizing::SplitPosition;
 use nodenomad_model::wire::{JobPhase, JobRecord, LogId, Membership, Split, SplitJob};
 use nodenomad_net::wire::{
     self, AdminReply, NodeStatus, PlacementReply, PlacementStep, ReplicaStatus, SplitReply,
@@ -33,17 +34,6 @@ const REASON: &str = "split";
 const STEPS_MAX: usize = 4;
 /// The disk space for a split or merge that links files. It covers the compaction of the partition at the boundary.
 const LINKING_SPACE_BYTES: u64 = 128 << 20;
-
-/// Where to split a shard.
-#[derive(Clone, Debug, PartialEq)]
-pub enum SplitPosition {
-    /// At this internal key.
-    At(Bytes),
-    /// At the key that divides the shard's bytes in half.
-    SizeMidpoint,
-    /// At the key that divides the shard's requests in half.
-    LoadMidpoint,
-}
 
 /// The reason why an overloaded shard cannot be split.
 const LOAD_NOT_DIVISIBLE: &str = "no split key divides the load: one key receives most of the requests, or the requested keys keep \

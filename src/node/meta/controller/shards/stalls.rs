@@ -110,7 +110,7 @@ impl Controller {
     pub(crate) async fn end_blocking_jobs(
         &self,
         round: &ControllerRound<'_>,
-        planning: Planning<'_>,
+        avoided: &BTreeSet<NodeId>,
     ) -> Result<(), MetaError> {
         let stalled = self.state.stalls.stalled(round);
         let targets: BTreeMap<ShardId, NodeId> =
@@ -118,6 +118,8 @@ impl Controller {
         if targets.is_empty() || !self.state.stalls.begin_search(round) {
             return Ok(());
         }
+        let (map, settings) = (&round.cluster.map, &round.cluster.settings);
+        let planning = Planning { map, settings, liveness: round.liveness, avoided };
         for id in repair::blocking(planning, &targets) {
             let (job, stall) = stalled[&id];
             let stamp = self.metadata.stamp_if_equal(&SystemKey::Job(id), job)?;

@@ -279,16 +279,16 @@ fn rejection_reveals_a_damaged_file_of_the_sender() {
 fn transfer_waits_for_the_copy_class_of_each_node() {
     for busy in 0..2 {
         simulate(async {
-            let schedulers: [Arc<Scheduler>; 2] = Default::default();
-            let pair = Pair::with_schedulers(schedulers.clone()).await;
-            // The cost of a connection. At a third of the node's capacity, it takes ten seconds.
-            schedulers[busy].lane(EXEC, WorkClass::Copy).charge(Duration::from_millis(10));
             let usage = CpuUsage { capacity: 0.003, is_quota: true, used: 0.003, unused: 0.0 };
-            schedulers[busy].start(Box::new(move |_| usage));
+            let mut schedulers: [Arc<Scheduler>; 2] = Default::default();
+            schedulers[busy] = Scheduler::new(Box::new(move |_| usage));
+            let pair = Pair::with_schedulers(schedulers.clone()).await;
+            // The cost of a connection. At a third of the node's capacity, it takes two seconds.
+            schedulers[busy].lane(EXEC, WorkClass::Copy).charge(Duration::from_millis(2));
             sleep(Duration::from_secs(1)).await;
             let begin = Instant::now();
             pair.send().await.unwrap();
-            assert!((8..15).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
+            assert!((2..7).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
             pair.assert_installed().await;
         });
     }

@@ -20,11 +20,17 @@ pub struct Change {
 }
 
 impl Change {
-    /// Parses a new value, such as `10m`. Without one, the change restores the default.
+    /// Parses a new value, such as `10m`. Without one, or with `auto`, the change restores the default.
     pub fn new(setting: &'static Setting, text: Option<String>) -> Result<Change, Error> {
+        let text = text.filter(|text| !setting.is_auto(text));
         let value = text.as_deref().map_or(Ok(setting.default), |text| setting.parse(text));
         let value = value.map_err(|error| Error::new(ErrorKind::Invalid, error).hint("nomad config ls"))?;
         Ok(Change { setting, text, value, if_version: None })
+    }
+
+    /// Returns false if the change restores the default.
+    pub fn is_set(&self) -> bool {
+        self.text.is_some()
     }
 
     /// Like [`Change::new`], for the setting with this name.
@@ -43,7 +49,7 @@ pub async fn change(client: &Client, change: Change) -> Result<Outcome<u64>, Err
     let shown = change.setting.show(change.value);
     let (verb, summary) = match change.text {
         Some(_) => ("set", format!("{name} is now {shown}; nomad config reset {name} restores the default")),
-        None => ("reset", format!("{name} is back to its default, {shown}")),
+        None => ("reset", format!("{name} is back to its default, {}", change.setting.show_default())),
     };
     let body = Body::ConfigSet(ConfigSet {
         name: name.to_owned(),

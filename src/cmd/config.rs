@@ -64,7 +64,7 @@ impl Config {
             Config::Ls => {
                 let settings = fetch_views(global).await?;
                 let row = |setting: &SettingView| {
-                    let mark = if setting.value == setting.default { "" } else { "*" };
+                    let mark = if setting.is_default { "" } else { "*" };
                     vec![format!("{}{mark}", setting.name), setting.shown.clone(), setting.doc.to_owned()]
                 };
                 let raw = |setting: &SettingView| format!("{}={}", setting.name, setting.value);

@@ -22,6 +22,8 @@ pub struct SettingView {
     pub doc: &'static str,
     #[serde(skip)]
     pub shown: String,
+    #[serde(skip)]
+    pub is_default: bool,
 }
 
 /// Fetches the names and values of the settings that are not at their defaults.
@@ -51,13 +53,18 @@ pub async fn fetch_explicit(client: &Client, name: &str) -> Result<Option<u64>, 
 
 /// All settings, ordered by name.
 pub fn views(stored: &BTreeMap<String, String>) -> Vec<SettingView> {
-    let value = |setting: &config::Setting| setting.value_of(stored.get(setting.name).map(String::as_str));
-    config::TABLE.iter().map(|setting| SettingView::new(setting, value(setting))).collect()
+    let view = |setting: &config::Setting| {
+        let text = stored.get(setting.name).map(String::as_str);
+        SettingView::new(setting, setting.value_of(text), text.is_some())
+    };
+    config::TABLE.iter().map(view).collect()
 }
 
 impl SettingView {
-    pub fn new(setting: &config::Setting, value: u64) -> SettingView {
-        let (unit, shown) = (setting.unit.to_string(), setting.show(value));
-        SettingView { name: setting.name, value, default: setting.default, unit, doc: setting.doc, shown }
+    pub fn new(setting: &config::Setting, value: u64, is_set: bool) -> SettingView {
+        let config::Setting { name, default, doc, .. } = *setting;
+        let shown = if is_set { setting.show(value) } else { setting.show_default() };
+        let is_default = shown == setting.show_default();
+        SettingView { name, value, default, unit: setting.unit.to_string(), doc, shown, is_default }
     }
 }

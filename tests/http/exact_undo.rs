@@ -49,5 +49,9 @@ async fn a_setting_shows_whether_it_was_set_to_its_default() {
     let set = http.put("/v1/config/split_bytes").json(json!({ "value": unset["value"] })).await.ok();
     let read = http.get("/v1/config/split_bytes").await.ok();
     let reset = http.delete("/v1/config/split_bytes").await.ok();
+    http.put("/v1/config/split_bytes").json(json!({ "value": "1GiB" })).await.ok();
+    let auto = http.put("/v1/config/split_bytes").json(json!({ "value": unset["text"] })).await.ok();
+    assert_eq!([&unset, &set, &auto].map(|it| it["text"].clone()), ["auto", "768MiB", "auto"]);
+    assert_eq!(http.get("/v1/config/split_bytes").await.ok()["is_set"], false);
     assert_eq!([unset, set, read, reset].map(|it| it["is_set"].clone()), [false, true, true, false]);
 }

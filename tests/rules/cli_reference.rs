@@ -209,7 +209,7 @@ fn settings_page() -> String {
     }
     page += CLUSTER_SETTINGS_HEADER;
     for setting in config::TABLE {
-        let default = setting.show(setting.default);
+        let default = setting.show_default();
         page += &format!("| `{}` | {default} | {} | {} |\n", setting.name, allowed(setting), setting.doc);
     }
     page

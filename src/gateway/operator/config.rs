@@ -22,7 +22,7 @@ pub struct Setting {
     pub name: &'static str,
     /// The current value, in `unit`.
     pub value: u64,
-    /// The same value with a suffix, such as `5m`.
+    /// The same value with a suffix, such as `5m`, or `auto` if the cluster adapts it.
     pub text: String,
     pub default: u64,
     /// Whether a value is stored, which may equal the default. A reset removes it.
@@ -167,10 +167,10 @@ pub async fn change(
     value: Option<String>,
     if_version: Option<u64>,
 ) -> Result<Warned<Setting>, Problem> {
-    let (setting, is_set) = (definition(name)?, value.is_some());
+    let setting = definition(name)?;
     let mut change = Change::new(setting, value).for_caller(call)?;
     change.if_version = if_version;
-    let value = change.value;
+    let (value, is_set) = (change.value, change.is_set());
     let changed = nodenomad_admin::config::change(call.client(), change).await.for_caller(call).map_err(
         |mut problem| {
             if problem.code == Code::Conflict && if_version.is_some() {
@@ -205,7 +205,8 @@ async fn change_if_match(
 
 impl Setting {
     fn new(setting: &config::Setting, value: u64, is_set: bool, version: u64) -> Setting {
-        let SettingView { name, value, default, unit, doc, shown } = SettingView::new(setting, value);
+        let SettingView { name, value, default, unit, doc, shown, .. } =
+            SettingView::new(setting, value, is_set);
         Setting { name, value, text: shown, default, is_set, unit, doc, allowed: setting.expected(), version }
     }
 }

@@ -25,6 +25,11 @@ const SUGGEST_EDITS_MAX: usize = 4;
 const TEXT_MAX_BYTES: usize = 64;
 /// The settings that no longer exist. A cluster can still have their rows, which are ignored.
 const REMOVED: [&str; 1] = ["redis_separate_versions"];
+/// The default of the settings in [`AUTOMATIC`]. Setting it removes the stored value.
+const AUTO: &str = "auto";
+/// The settings that the cluster adapts to its size and load, starting from [`Setting::default`], unless they are set.
+const AUTOMATIC: [&str; 5] =
+    ["log_keep_bytes", "merge_after_ms", "split_bytes", "split_per_s", "undo_window_ms"];
 
 /// The values of all settings. Each field has the name of its setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -252,9 +257,24 @@ impl Setting {
         )
     }
 
+    /// Returns true if the default is `auto`, which differs from every number.
+    pub fn is_automatic(&self) -> bool {
+        AUTOMATIC.contains(&self.name)
+    }
+
+    /// Returns true if `text` is `auto`, and that is the default.
+    pub fn is_auto(&self, text: &str) -> bool {
+        self.is_automatic() && text.trim().eq_ignore_ascii_case(AUTO)
+    }
+
+    /// Formats the default for users.
+    pub fn show_default(&self) -> String {
+        if self.is_automatic() { AUTO.to_owned() } else { self.show(self.default) }
+    }
+
     /// Describes the accepted values, such as `from 1s to 1d`.
     pub fn expected(&self) -> String {
-        match self.allowed {
+        let numbers = match self.allowed {
             Allowed::OneOf(values) => {
                 let values: Vec<String> = values.iter().map(|value| self.show(*value)).collect();
                 format!("one of {}", values.join(", "))
@@ -263,7 +283,8 @@ impl Setting {
             Allowed::ZeroOrBetween(low, high) => {
                 format!("0, or from {} to {}", self.show(low), self.show(high))
             }
-        }
+        };
+        if self.is_automatic() { format!("{AUTO}, or {numbers}") } else { numbers }
     }
 }
 

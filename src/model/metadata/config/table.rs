@@ -114,7 +114,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Bytes,
         allowed: Allowed::Between(MIB, 64 * GIB),
         doc: "total Raft log that a node retains for lagging replicas; replicas further behind receive \
-             snapshots; unless set, a node retains more for large shards",
+             snapshots; auto: 256MiB, and more for large shards",
         field: |all| &mut all.log_keep_bytes,
     },
     Setting {
@@ -147,7 +147,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::ZeroOrBetween(1_000, 30 * DAY_MS),
         doc: "how long automatically split shards must be small and idle before they are merged; 0: never; \
-             unless set, surplus shards also merge if they are large or busy",
+             auto: 10m, and surplus shards also merge if they are large or busy",
         field: |all| &mut all.merge_after_ms,
     },
     Setting {
@@ -239,7 +239,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Bytes,
         allowed: Allowed::ZeroOrBetween(64 << 10, 1024 * GIB),
         doc: "size of a shard's keys and newest values at which the shard is split in two; 0: disabled; \
-             unless set, it rises up to 8GiB once the cluster has enough shards",
+             auto: 768MiB, and up to 8GiB once the cluster has enough shards",
         field: |all| &mut all.split_bytes,
     },
     Setting {
@@ -247,8 +247,8 @@ pub const TABLE: &[Setting] = &[
         default: 25_000,
         unit: Unit::Count,
         allowed: Allowed::ZeroOrBetween(10, 1_000_000_000),
-        doc: "requests per second at which a shard is split if that spreads its load; unless it is \
-             set, a saturated node also causes splits; 0: no splits for load",
+        doc: "requests per second at which a shard is split if that spreads its load; 0: no splits for load; \
+             auto: when a node is saturated, or a shard exceeds 25000",
         field: |all| &mut all.split_per_s,
     },
     Setting {
@@ -266,7 +266,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(0, DAY_MS),
         doc: "how long the source replica is kept after a migration, so that the migration can be undone \
-             quickly; unless it is set, moves that relieve a busy node or prepare a merge keep none",
+             quickly; auto: 1m, but none for moves that relieve a busy node or prepare a merge",
         field: |all| &mut all.undo_window_ms,
     },
     Setting {

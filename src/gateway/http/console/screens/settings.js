@@ -21,7 +21,13 @@ import { facts, Filter, Heading, loaded, matches, Panel, prose, table, time, typ
 const REFRESH_MS = 5000;
 
 /** @param {Setting} setting */
-const defaultText = (setting) => settingText(setting.default, setting.unit);
+const acceptsAuto = (setting) => setting.allowed.startsWith('auto');
+
+/** @param {Setting} setting */
+const defaultText = (setting) => (acceptsAuto(setting) ? 'auto' : settingText(setting.default, setting.unit));
+
+/** @param {Setting} setting */
+const isChanged = (setting) => (acceptsAuto(setting) ? setting.text !== 'auto' : setting.value !== setting.default);
 
 /** @param {{ setting: Setting }} props */
 function SettingDialog({ setting }) {
@@ -55,9 +61,9 @@ function SettingDialog({ setting }) {
 
 /** @param {Setting} setting */
 const current = (setting) =>
-  setting.value === setting.default
-    ? prose(setting.text)
-    : html`<span class="strong">${prose(setting.text)}</span><span class="unseen"> (changed)</span>`;
+  isChanged(setting)
+    ? html`<span class="strong">${prose(setting.text)}</span><span class="unseen"> (changed)</span>`
+    : prose(setting.text);
 
 /** @param {Setting} setting */
 const edit = (setting) =>
@@ -67,14 +73,13 @@ const edit = (setting) =>
 /** @param {{ settings: Setting[] }} props */
 function Values({ settings }) {
   const [filter, setFilter] = useState(route.value.query.get('filter') ?? '');
-  const isChanged = (/** @type {Setting} */ setting) => Number(setting.value !== setting.default);
   const note = `${plural(settings.length, 'setting')}, ${settings.filter(isChanged).length} changed`;
   return html`<${Panel} title="Values" note=${note}
     tools=${html`<${Filter} label="Filter" value=${filter} set=${setFilter} />`}>${table({
       label: 'Settings',
       rows: settings
         .filter(({ name, doc }) => matches(filter, [name, doc]))
-        .sort((a, b) => isChanged(b) - isChanged(a)),
+        .sort((a, b) => Number(isChanged(b)) - Number(isChanged(a))),
       id: ({ name }) => name,
       empty: 'No setting matches.',
       columns: [

@@ -9,7 +9,7 @@ import schemathesis
 TIMEOUT = "Nomad-Timeout-Ms"
 TIMEOUT_MIN_MS = 30_000
 OWN_NAMES = os.environ["SCHEMA_OWN_NAMES"].split()
-STREAMS = ("/v1/changes", "/v1/lock/observe")
+STREAMS = ("/v1/changes", "/v1/feeds/follow", "/v1/lock/observe")
 KEY_PATHS = ("/v1/kv", "/v1/collections", "/v1/browse/key")
 SERIAL = itertools.count()
 GRAPH_ELEMENTS = {"id": "alice", "from": "alice", "type": "knows", "to": "bob"}

@@ -178,8 +178,9 @@ impl Lane {
 
     /// Waits until the class may run. Returns true if it runs on idle time.
     pub async fn wait(&self) -> bool {
+        let ticket = self.charged();
         loop {
-            match self.turn() {
+            match self.turn(ticket) {
                 Ok(is_idle_time) => return is_idle_time,
                 Err(wait) => tokio::time::sleep(wait).await,
             }
@@ -187,7 +188,7 @@ impl Lane {
     }
 
     /// Returns whether the class runs on idle time, or else how long to wait before the next call.
-    fn turn(&self) -> Result<bool, Duration> {
+    fn turn(&self, ticket: Duration) -> Result<bool, Duration> {
         let Lane { scheduler, class, .. } = self;
         let now = Instant::now();
         scheduler.measure(now);
@@ -195,7 +196,8 @@ impl Lane {
         let allowance = allowance(*class, scheduler.debt(*class), &state.usage, &state.by_class);
         let (bucket, refilled_at) = &mut state.buckets[*class as usize];
         let elapsed = refilled_at.replace(now).map_or(Duration::ZERO, |at| now - at);
-        let wait = bucket.refill(allowance, elapsed, scheduler.charged(*class));
+        bucket.refill(allowance, elapsed, self.charged());
+        let wait = bucket.wait(allowance, ticket);
         if wait < STEP { Ok(allowance.is_idle_time) } else { Err(wait.min(WAIT_MAX)) }
     }
 
@@ -225,7 +227,8 @@ impl Pace {
             Exec::Threads if self.charged_at.elapsed() < STEP => {}
             Exec::Threads => {
                 self.charge(MODELED_STEP_COST);
-                while let Err(wait) = self.lane.turn() {
+                let ticket = self.lane.charged();
+                while let Err(wait) = self.lane.turn(ticket) {
                     self.lane.exec.sleep_thread(wait);
                     self.paused += wait;
                 }

@@ -17,10 +17,13 @@ const FLUSH_SHARE_MIN: f64 = 0.125;
 const COMPACTION_SHARE_MIN: f64 = 0.05;
 /// With fewer runs left before writes are throttled, compactions have a debt however small their backlog is.
 const LAST_RUNS: f64 = 4.0;
+/// Only deep stacks throttle writes, so a backlog alone, such as garbage, gets at most about a sixth of the capacity.
+const BACKLOG_DEBT_MAX: f64 = 0.35;
 /// A node whose requests use less than this share of its capacity leaves other processes to the kernel.
 const QUIET_SHARE: f64 = 0.05;
 /// For how long a class can save its allowance. Under a quota, this is the kernel's usual period, because a node that
-/// has used up its quota runs only at the start of each period. Otherwise it only covers late timers.
+/// has used up its quota runs only at the start of each period, and its timers are late. Otherwise it covers a
+/// late timer.
 const QUOTA_BURST_S: f64 = 0.1;
 const BURST_S: f64 = 0.01;
 /// A deficit that would take longer to repay is forgiven, so that a long step cannot make a waiting call time out.
@@ -107,7 +110,7 @@ pub fn flush_debt(used_bytes: u64, budget_bytes: u64) -> f64 {
 pub fn compaction_debt(backlog_bytes: u64, runs_left: u64, budget_bytes: u64) -> f64 {
     let space_bytes = runs_left as f64 * budget_bytes as f64 / 2.0;
     let of_bytes = backlog_bytes as f64 / (backlog_bytes as f64 + space_bytes).max(1.0);
-    of_bytes.max(1.0 - runs_left as f64 / LAST_RUNS)
+    of_bytes.min(BACKLOG_DEBT_MAX).max(1.0 - runs_left as f64 / LAST_RUNS)
 }
 
 /// Returns what `class` may use next. `by_class` is the part of `usage.used` that each class used.
@@ -127,15 +130,21 @@ pub fn allowance(class: WorkClass, debt: f64, usage: &CpuUsage, by_class: &[f64;
 }
 
 impl CpuBucket {
-    /// Adds the allowance for `elapsed`, and returns how long work must wait. `charged` is the total of all charges.
-    pub fn refill(&mut self, allowance: Allowance, elapsed: Duration, charged: Duration) -> Duration {
+    /// Adds the allowance for `elapsed`. `charged` is the total of all charges.
+    pub fn refill(&mut self, allowance: Allowance, elapsed: Duration, charged: Duration) {
         let Allowance { processors, burst_s, .. } = allowance;
         let charged_s = charged.as_secs_f64();
         let granted_s = self.granted_s + processors * elapsed.as_secs_f64();
         self.granted_s =
             granted_s.max(charged_s - processors * WAIT_MAX_S).min(charged_s + processors * burst_s);
-        // The result is not a valid duration without a deficit, or if the capacity is unknown.
-        Duration::try_from_secs_f64((charged_s - self.granted_s) / processors).unwrap_or_default()
+    }
+
+    /// How long work must still wait if the total of the charges was `ticket` when it began to wait. Later charges do not
+    /// count, so work that wakes late cannot starve.
+    pub fn wait(&self, allowance: Allowance, ticket: Duration) -> Duration {
+        let seconds = (ticket.as_secs_f64() - self.granted_s) / allowance.processors;
+        // That is not a valid duration without a deficit, or if the capacity is unknown.
+        Duration::try_from_secs_f64(seconds).unwrap_or_default()
     }
 }
 
@@ -202,7 +211,7 @@ mod tests {
         assert_eq!([0, 50, 75, 100, 200].map(|used| flush_debt(used, 100)), [0.0, 0.0, 0.5, 1.0, 1.0]);
         assert_eq!(
             [0, 100, 300, 900].map(|backlog| compaction_debt(backlog, 6, 100)),
-            [0.0, 0.25, 0.5, 0.75]
+            [0.0, 0.25, 0.35, 0.35]
         );
         assert_eq!([4, 2, 1, 0].map(|runs_left| compaction_debt(0, runs_left, 100)), [0.0, 0.5, 0.75, 1.0]);
     }
@@ -211,10 +220,13 @@ mod tests {
     fn bucket_saves_one_burst_and_repays_a_deficit() {
         let allowance = Allowance { processors: 0.25, is_idle_time: false, burst_s: 1.0 };
         let (mut bucket, ms) = (CpuBucket::default(), Duration::from_millis);
-        assert_eq!(bucket.refill(allowance, ms(60_000), ms(0)), ms(0));
-        assert_eq!(bucket.refill(allowance, ms(0), ms(750)), ms(2000));
-        assert_eq!(bucket.refill(allowance, ms(2000), ms(750)), ms(0));
-        assert_eq!(bucket.refill(allowance, ms(0), ms(9000)), ms(2000));
-        assert_eq!(bucket.refill(Allowance { processors: 0.0, ..allowance }, ms(0), ms(10_000)), ms(0));
+        let mut wait_ms = |elapsed_ms, charged_ms, ticket_ms| {
+            bucket.refill(allowance, ms(elapsed_ms), ms(charged_ms));
+            bucket.wait(allowance, ms(ticket_ms)).as_millis()
+        };
+        assert_eq!([wait_ms(60_000, 0, 0), wait_ms(0, 500, 500)], [0, 1000]);
+        assert_eq!([wait_ms(1000, 750, 500), wait_ms(0, 750, 750)], [0, 1000], "later charges do not count");
+        assert_eq!(wait_ms(0, 9000, 9000), 2000);
+        assert_eq!(bucket.wait(Allowance { processors: 0.0, ..allowance }, ms(9000)), ms(0));
     }
 }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::wire::Verify;
 use nodenomad_model::wire::entry::Kind;
+use nodenomad_model::wire::{DigestScope, Verify};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::wire::scrub_step::Action;
 use nodenomad_net::wire::{Integrity, ScrubPosition, ScrubStep, ScrubStepReply};
@@ -92,7 +92,11 @@ impl Shards {
             reply.failure = "the replica has stopped, or its disk hangs".to_owned();
         }
         let status = replica.group.status();
-        let report = replica.store.digest_report();
+        let mut report = replica.store.digest_report();
+        // The entry of a migration that has just begun may have compared less than a scrub must.
+        if replica.store.digest_request() != (report.asked_index, DigestScope::Full) {
+            (report.asked_index, report.digest) = (0, None);
+        }
         let mark = if replica.is_damaged() { Integrity::Corrupt } else { self.damage().integrity(id) };
         ScrubStepReply {
             mark: mark.into(),

@@ -102,28 +102,38 @@ impl Shared {
             (DigestReport { asked_index: at.index, ..DigestReport::default() }, scope);
         let (snapshot, shared) = (self.snapshot(applier, at), self.clone());
         let voters = applier.membership.configs.clone();
-        let compute = move |pace: &mut Pace| {
-            let throttle = || {
-                pace.step();
-                // A cutover waits only for a majority, so the busiest voter is often still hashing.
-                let is_needed = is_gentle || shared.view.read().membership.configs == voters;
-                is_needed && shared.digest_report.lock().0.asked_index == at.index
-            };
-            let digest = match scope {
-                DigestScope::State => Ok(blake3::hash(&snapshot.state.encode_to_vec()).into()),
-                _ => snapshot.digest(Some(Box::new(throttle))).map(|computed| computed.digest),
-            };
-            let digest = digest.map_err(|error| shared.classify_error(error));
-            let (report, _) = &mut *shared.digest_report.lock();
-            match digest {
-                _ if report.asked_index != at.index => {} // a newer request superseded this one
-                Ok(digest) => report.digest = Some(digest),
-                // Clear the request, because it will never get a result.
-                Err(_) => *report = DigestReport::default(),
-            }
-        };
         let lane = self.lane(if is_gentle { WorkClass::Maintenance } else { WorkClass::Copy });
-        self.exec.spawn(async move { lane.run(compute).await });
+        self.exec.spawn(async move {
+            let digest = if scope == DigestScope::State {
+                // It is small, and a cutover waits for it, so it does not queue behind this node's copies.
+                let hash = move || *blake3::hash(&snapshot.state.encode_to_vec()).as_bytes();
+                Ok(shared.exec.blocking(hash).await)
+            } else {
+                let shared = shared.clone();
+                let hash = move |pace: &mut Pace| {
+                    let throttle = || {
+                        pace.step();
+                        // A cutover waits only for a majority, so the busiest voter is often still hashing.
+                        let is_needed = is_gentle || shared.view.read().membership.configs == voters;
+                        is_needed && shared.digest_report.lock().0.asked_index == at.index
+                    };
+                    snapshot.digest(Some(Box::new(throttle)))
+                };
+                lane.run(hash).await.map(|computed| computed.digest)
+            };
+            shared.finish_digest(at.index, digest);
+        });
+    }
+
+    fn finish_digest(&self, asked_index: u64, digest: Result<[u8; 32], EngineError>) {
+        let digest = digest.map_err(|error| self.classify_error(error));
+        let (report, _) = &mut *self.digest_report.lock();
+        match digest {
+            _ if report.asked_index != asked_index => {} // a newer request superseded this one
+            Ok(digest) => report.digest = Some(digest),
+            // Clear the request, because it will never get a result.
+            Err(_) => *report = DigestReport::default(),
+        }
     }
 }
 

@@ -31,6 +31,7 @@ var (
 var (
 	ErrNotFound        = errors.New("nodenomad: the key does not exist")
 	ErrConditionFailed = errors.New("nodenomad: the condition does not hold")
+	ErrBoundExceeded   = errors.New("nodenomad: the sum of an addition would be outside its bounds")
 	ErrConflict        = errors.New("nodenomad: conflict with another write")
 	ErrTooOld          = errors.New("nodenomad: the timestamp is older than the retained history")
 	ErrInvalid         = errors.New("nodenomad: invalid request")
@@ -114,7 +115,7 @@ func (e *Error) Is(target error) bool {
 	if e.OutcomeUnknown {
 		return target == ErrUnknownOutcome || e.incomplete && target == ErrIncompleteBatch
 	}
-	return target == e.kind
+	return target == e.kind || target == ErrBoundExceeded && e.Code == "bound_exceeded"
 }
 
 // As provides a [*SchemaViolationError] or a [*DuplicateError] to [errors.As], if nothing has changed.

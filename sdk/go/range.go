@@ -37,6 +37,16 @@ func successor(key string) string { return key + "\x00" }
 // Contains reports whether the range includes a key.
 func (r KeyRange) Contains(key string) bool { return r.Start <= key && (r.End == "" || key < r.End) }
 
+// Intersect selects the keys that are in both ranges, such as the rest of a prefix:
+//
+//	nodenomad.Prefix("order/").Intersect(nodenomad.KeyRange{Start: next})
+func (r KeyRange) Intersect(other KeyRange) KeyRange {
+	if r.End == "" || other.End != "" && other.End < r.End {
+		r.End = other.End
+	}
+	return KeyRange{max(r.Start, other.Start), r.End}
+}
+
 func (r KeyRange) covers(other KeyRange) bool {
 	return r.Start <= other.Start && (r.End == "" || other.End != "" && other.End <= r.End)
 }

@@ -3,7 +3,6 @@
 package nodenomad
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"iter"
@@ -17,6 +16,16 @@ import (
 
 // restartsMax is the number of restarts after which a transaction waits for a snapshot of all shards.
 const restartsMax = 8
+
+// A partial snapshot with more than namedMax reads restarts instead of advancing, and the next run names only so many.
+// More than namedAtOnceMax earlier reads are sent only if the timestamp must advance.
+const namedMax, namedAtOnceMax = 1000, 16
+
+// reading is one read of a transaction. limit is the number of rows, negative for a reverse scan, or 0 for all.
+type reading struct {
+	keys  KeyRange
+	limit int64
+}
 
 // errRestart ends a run whose partial snapshot cannot advance.
 var errRestart = &Error{Message: "the transaction's snapshot cannot advance", kind: ErrConflict}
@@ -55,17 +64,17 @@ func (c *Client) Transact(
 	for _, option := range options {
 		option(&s)
 	}
-	var named []KeyRange
+	var named []reading
 	restarts := 0
 	for run := 1; ; run++ {
 		tx := &Tx{client: c, scope: s.scope, readKeys: map[string]bool{}, writes: map[string]*pb.Operation{}}
 		// The last run must not restart, because a transaction without writes never fails with a conflict.
 		tx.mayBePartial = len(s.scope) == 0 && restarts < restartsMax && run < s.maxRuns
-		tx.named = slices.Clone(named)
+		tx.name(named)
 		bodyErr := body(ctx, tx)
 		request, err := tx.finish()
 		if err == error(errRestart) {
-			restarts, named = restarts+1, tx.named
+			restarts, named = restarts+1, tx.named[:min(len(tx.named), namedMax)]
 			continue
 		}
 		// Only the transaction's own failures cause another run, not a conflict that body has met elsewhere.
@@ -109,38 +118,79 @@ type Tx struct {
 	readKeys   map[string]bool
 	readRanges []KeyRange
 	writes     map[string]*pb.Operation
+	// firstAdded is the key of the first addition. It is committed first, so that it takes no lock.
+	firstAdded string
 	// A partial snapshot is fresh only for the named keys. After a restart, the first read names them all.
 	partial bool
-	named   []KeyRange
+	named   []reading
+	isNamed map[reading]bool
 	// err is the first failure. Once it is set, every method returns it.
 	err error
 }
 
 // Get returns the transaction's own write of a key, or else the key's row in the snapshot, or [ErrNotFound].
 func (tx *Tx) Get(ctx context.Context, key string) (Row, error) {
-	var own *pb.Operation
-	err := tx.locked(func() {
-		if own = tx.writes[key]; own == nil {
-			tx.readKeys[key] = true
+	rows, err := tx.read(ctx, []string{key}, func(_ []string, at Timestamp) ([]*Row, error) {
+		row, err := tx.client.Get(tx.sticky(ctx), key, At(at))
+		if errors.Is(err, ErrNotFound) {
+			return []*Row{nil}, nil
 		}
+		return []*Row{&row}, err
 	})
 	switch {
 	case err != nil:
 		return Row{}, err
-	case own.GetPut() != nil:
-		return Row{Key: key, Value: bytes.Clone(own.GetPut().Value)}, nil
-	case own != nil:
+	case rows[0] == nil:
 		return Row{}, ErrNotFound
 	}
-	at, err := tx.snapshot(ctx, SingleKey(key))
-	if err != nil {
-		return Row{}, tx.fail(err)
+	return *rows[0], nil
+}
+
+// GetMany is like [Tx.Get] for up to 1,024 keys, in one round. The rows are in order, and that of a missing key is nil.
+func (tx *Tx) GetMany(ctx context.Context, keys []string) ([]*Row, error) {
+	return tx.read(ctx, keys, func(unknown []string, at Timestamp) ([]*Row, error) {
+		return tx.client.GetMany(tx.sticky(ctx), unknown, At(at))
+	})
+}
+
+// read fetches the keys that the transaction has not overwritten, and applies its writes to all keys.
+func (tx *Tx) read(
+	ctx context.Context, keys []string, fetch func([]string, Timestamp) ([]*Row, error),
+) ([]*Row, error) {
+	var unknown []string
+	var reads []reading
+	if err := tx.locked(func() {
+		for _, key := range keys {
+			if own := tx.writes[key]; own == nil || additionIn(own) != nil {
+				tx.readKeys[key] = true
+				unknown, reads = append(unknown, key), append(reads, reading{keys: SingleKey(key)})
+			}
+		}
+	}); err != nil {
+		return nil, err
 	}
-	row, err := tx.client.Get(tx.sticky(ctx), key, At(at))
-	if err != nil && !errors.Is(err, ErrNotFound) {
-		return Row{}, tx.fail(err)
+	stored := map[string]*Row{}
+	if len(unknown) > 0 {
+		var fetched []*Row
+		at, err := tx.snapshot(ctx, reads...)
+		if err == nil {
+			fetched, err = fetch(unknown, at)
+		}
+		if err != nil {
+			return nil, tx.fail(err)
+		}
+		for i, row := range fetched {
+			stored[unknown[i]] = row
+		}
 	}
-	return row, err
+	rows := make([]*Row, len(keys))
+	err := tx.try(func() (err error) {
+		for i := 0; i < len(keys) && err == nil; i++ {
+			rows[i], err = overlay(tx.writes[keys[i]], stored[keys[i]])
+		}
+		return err
+	})
+	return rows, err
 }
 
 // Put writes a key when the transaction commits. It copies the value.
@@ -155,7 +205,13 @@ func (tx *Tx) buffer(key string, op Op) error {
 	if op.err != nil {
 		return tx.fail(op.err)
 	}
-	return tx.locked(func() { tx.writes[key] = op.operation })
+	return tx.try(func() (err error) {
+		if tx.firstAdded == "" && additionIn(op.operation) != nil {
+			tx.firstAdded = key
+		}
+		tx.writes[key], err = combine(tx.writes[key], op.operation)
+		return err
+	})
 }
 
 // Range iterates over the snapshot's rows, merged with the writes that the transaction made before the loop began. A
@@ -168,9 +224,6 @@ func (tx *Tx) Range(ctx context.Context, keys KeyRange, options ...RangeOption) 
 			err = invalid("a transaction reads only at its own snapshot")
 		}
 		if err == nil {
-			s.at, err = tx.snapshot(ctx, keys)
-		}
-		if err == nil {
 			err = tx.scan(ctx, s, func(row Row) bool { return yield(row, nil) })
 		}
 		if err != nil {
@@ -180,24 +233,29 @@ func (tx *Tx) Range(ctx context.Context, keys KeyRange, options ...RangeOption) 
 }
 
 func (tx *Tx) scan(ctx context.Context, s scan, visit func(Row) bool) error {
-	var own []Row
-	overwritten := map[string]bool{}
+	var written []string
 	var index int
 	if err := tx.locked(func() {
 		index, tx.readRanges = len(tx.readRanges), append(tx.readRanges, s.keys)
-		for key, operation := range tx.writes {
-			if !s.keys.Contains(key) {
-				continue
-			}
-			overwritten[key] = true
-			if put := operation.GetPut(); put != nil && s.keysOnly {
-				own = append(own, Row{Key: key})
-			} else if put != nil {
-				own = append(own, Row{Key: key, Value: bytes.Clone(put.Value)})
+		for key := range tx.writes {
+			if s.keys.Contains(key) {
+				written = append(written, key)
 			}
 		}
 	}); err != nil {
 		return err
+	}
+	var own []Row
+	overwritten := map[string]bool{}
+	for _, key := range written {
+		overwritten[key] = true
+		if row, err := tx.Get(ctx, key); err == nil && s.keysOnly {
+			own = append(own, Row{Key: key})
+		} else if err == nil {
+			own = append(own, row)
+		} else if !errors.Is(err, ErrNotFound) {
+			return err
+		}
 	}
 	slices.SortFunc(own, func(a, b Row) int { return s.compare(a.Key, b.Key) })
 
@@ -213,7 +271,15 @@ func (tx *Tx) scan(ctx context.Context, s scan, visit func(Row) bool) error {
 		// Each own write can hide one stored row. An overflow means no limit.
 		stored.limit = max(s.limit+len(overwritten), 0)
 	}
-	err := stored.run(tx.sticky(ctx), tx.client, func(row Row) bool {
+	read := reading{s.keys, int64(stored.limit)}
+	if s.reverse {
+		read.limit = -read.limit
+	}
+	var err error
+	if stored.at, err = tx.snapshot(ctx, read); err != nil {
+		return err
+	}
+	err = stored.run(tx.sticky(ctx), tx.client, func(row Row) bool {
 		for ; !stopped && len(own) > 0 && s.compare(own[0].Key, row.Key) <= 0; own = own[1:] {
 			deliver(own[0])
 		}
@@ -239,39 +305,79 @@ func (tx *Tx) narrow(index int, last string, reverse bool) {
 	}
 }
 
-// snapshot returns the timestamp at which to read keys. The transaction's first read chooses it.
-func (tx *Tx) snapshot(ctx context.Context, keys KeyRange) (at Timestamp, err error) {
-	if len(tx.scope) > 0 && !slices.ContainsFunc(tx.scope, func(r KeyRange) bool { return r.covers(keys) }) {
-		return 0, invalid("the read at %q is outside the ranges of ReadsWithin", keys.Start)
+// snapshot returns the timestamp at which to read. The transaction's first read chooses it.
+func (tx *Tx) snapshot(ctx context.Context, reads ...reading) (at Timestamp, err error) {
+	for _, read := range reads {
+		if len(tx.scope) > 0 && !slices.ContainsFunc(tx.scope, func(r KeyRange) bool { return r.covers(read.keys) }) {
+			return 0, invalid("the read at %q is outside the ranges of ReadsWithin", read.keys.Start)
+		}
 	}
 	tx.snapshotting.Lock()
 	defer tx.snapshotting.Unlock()
 	err = tx.locked(func() { at = tx.at })
-	if err != nil || at != 0 && (!tx.partial || slices.Contains(tx.named, keys)) {
+	added := slices.DeleteFunc(slices.Clone(reads), func(read reading) bool { return tx.isNamed[read] })
+	if err != nil || at != 0 && (!tx.partial || len(added) == 0) {
 		return at, err
 	}
-	response, err := tx.client.snapshot(tx.sticky(ctx), tx.snapshotRequest(keys))
+	var response *pb.SnapshotResponse
+	switch {
+	case tx.partial:
+		response, err = tx.extend(ctx, at, added)
+	case tx.mayBePartial:
+		all := rangesOf(slices.Concat(reads, tx.named))
+		response, err = tx.client.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Reading: all})
+	default:
+		response, err = tx.client.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Ranges: protoRanges(tx.scope)})
+	}
 	if err != nil {
 		return 0, err
 	}
 	mustRestart := tx.partial && !response.Partial
 	at = Timestamp(response.At)
-	err = tx.locked(func() { tx.at, tx.partial, tx.named = at, response.Partial, append(tx.named, keys) })
+	err = tx.locked(func() {
+		tx.at, tx.partial = at, response.Partial
+		tx.name(added)
+	})
 	if mustRestart {
 		return 0, tx.fail(errRestart)
 	}
 	return at, err
 }
 
-func (tx *Tx) snapshotRequest(keys KeyRange) *pb.SnapshotRequest {
-	reading := []*pb.KeyRange{keys.proto()}
-	switch {
-	case tx.partial:
-		return &pb.SnapshotRequest{Reading: reading, Extend: uint64(tx.at), Earlier: protoRanges(tx.named)}
-	case tx.mayBePartial:
-		return &pb.SnapshotRequest{Reading: append(reading, protoRanges(tx.named)...)}
+// extend makes a partial snapshot fresh for further reads. The response is not partial if that is impossible.
+func (tx *Tx) extend(ctx context.Context, at Timestamp, added []reading) (*pb.SnapshotResponse, error) {
+	send := func(earlier []reading) (*pb.SnapshotResponse, error) {
+		request := &pb.SnapshotRequest{Extend: uint64(at), Reading: rangesOf(added), Earlier: rangesOf(earlier)}
+		for _, read := range slices.Concat(added, earlier) {
+			request.Limits = append(request.Limits, read.limit)
+		}
+		return tx.client.snapshot(tx.sticky(ctx), request)
 	}
-	return &pb.SnapshotRequest{Ranges: protoRanges(tx.scope)}
+	if len(tx.named) > namedAtOnceMax {
+		if response, err := send(nil); err != nil || Timestamp(response.At) == at {
+			return response, err
+		}
+	}
+	if len(tx.named) > namedMax {
+		return &pb.SnapshotResponse{}, nil
+	}
+	return send(tx.named)
+}
+
+func (tx *Tx) name(reads []reading) {
+	for _, read := range reads {
+		if tx.isNamed == nil {
+			tx.isNamed = map[reading]bool{}
+		}
+		tx.named, tx.isNamed[read] = append(tx.named, read), true
+	}
+}
+
+func rangesOf(reads []reading) (encoded []*pb.KeyRange) {
+	for _, read := range reads {
+		encoded = append(encoded, read.keys.proto())
+	}
+	return encoded
 }
 
 func protoRanges(ranges []KeyRange) (encoded []*pb.KeyRange) {
@@ -296,6 +402,11 @@ func (tx *Tx) locked(action func()) error {
 	return tx.err
 }
 
+// try is like locked, for an action whose error fails the transaction.
+func (tx *Tx) try(action func() error) error {
+	return tx.locked(func() { tx.err = action() })
+}
+
 func (tx *Tx) fail(err error) error {
 	// An earlier failure takes precedence.
 	_ = tx.locked(func() { tx.err = err })
@@ -311,8 +422,13 @@ func (tx *Tx) finish() (*pb.TxnRequest, error) {
 	}
 	tx.err = invalid("the transaction has ended")
 	request := &pb.TxnRequest{At: uint64(tx.at)}
+	if tx.firstAdded != "" {
+		request.Then = append(request.Then, tx.writes[tx.firstAdded])
+	}
 	for _, key := range slices.Sorted(maps.Keys(tx.writes)) {
-		request.Then = append(request.Then, tx.writes[key])
+		if key != tx.firstAdded || key == "" {
+			request.Then = append(request.Then, tx.writes[key])
+		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(tx.readKeys)) {
 		request.Reads = append(request.Reads, &pb.Read{What: &pb.Read_Key{Key: []byte(key)}})

@@ -11,8 +11,8 @@ import (
 	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
 )
 
-// Op is an operation of a [Txn] or a batch. Create it with [GetOp], [PutOp], [DeleteOp], [IncrOp] or
-// [IncrWithTTLOp].
+// Op is an operation of a [Txn] or a batch. Create it with a function such as [GetOp], [PutOp], [DeleteOp] or
+// [IncrOp].
 type Op struct {
 	operation *pb.Operation
 	err       error

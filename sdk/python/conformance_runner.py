@@ -29,6 +29,7 @@ ERROR_TYPES = {
     nn.SchemaViolationError: "schema_violation",
     nn.DuplicateValueError: "duplicate",
     nn.LeaseLostError: "lock_lost",
+    nn.BoundExceededError: "bound_exceeded",
 }
 
 
@@ -105,6 +106,10 @@ def bounds(request: Json) -> Json:
     return {name: raw(key) for name, key in request["range"].items()}
 
 
+def sum_bounds(request: Json) -> Json:
+    return {name: int(request[name]) for name in ("min", "max") if name in request}
+
+
 def condition(test: Json) -> nn.Condition:
     if "exists" in test:
         return nn.Exists(test["exists"])
@@ -117,11 +122,11 @@ def operation(step: Json) -> nn.Operation:
         case "get":
             return nn.Get(key)
         case "put":
-            return nn.Put(key, raw(step["value"]), seconds(step, "ttl_ms"))
+            return nn.Put(key, raw(step["value"]), seconds(step, "ttl_ms"), step.get("keep_ttl", False))
         case "delete":
             return nn.Delete(key)
         case _:
-            return nn.Incr(key, int(step["by"]), seconds(step, "ttl_ms"))
+            return nn.Incr(key, int(step["by"]), seconds(step, "ttl_ms"), **sum_bounds(step))
 
 
 def row_json(row: nn.Row | None) -> Json | None:
@@ -182,7 +187,12 @@ async def transaction_step(
         case "range":
             return {"rows": [row_json(row) for row in await done(txn.range(**bounds(step)))]}
         case "put":
-            txn.put(key, raw(step["value"]))
+            txn.put(key, raw(step["value"]), ttl=seconds(step, "ttl_ms"), keep_ttl=step.get("keep_ttl", False))
+        case "get_many":
+            rows = await done(txn.get_many(map(raw, step["keys"])))
+            return {"values": [text(row.value) if row else None for row in rows]}
+        case "add_blindly":
+            txn.add(key, int(step["by"]), **sum_bounds(step))
         case "delete":
             txn.delete(key)
         case "add":
@@ -203,15 +213,17 @@ async def transaction_step(
 async def transaction(client: Client, leases: Leases, body: list[Json]) -> Json:
     runs = 0
 
-    async def closure(txn: nn.Transaction | aio.Transaction) -> list[Json]:
+    async def closure(txn: nn.Transaction | aio.Transaction) -> tuple[list[Json], nn.Transaction | aio.Transaction]:
         nonlocal runs
         runs += 1
-        return [await transaction_step(client, leases, txn, step, runs == 1) for step in body]
+        return [await transaction_step(client, leases, txn, step, runs == 1) for step in body], txn
 
     try:
         if isinstance(client, aio.Client):
-            return {"results": await client.transaction(closure), "runs": runs}
-        return {"results": client.transaction(lambda txn: run(closure(txn))), "runs": runs}
+            results, txn = await client.transaction(closure)
+        else:
+            results, txn = client.transaction(lambda txn: run(closure(txn)))
+        return {"results": results, "runs": runs, "ts": str(txn.committed_at)}
     except (nn.Error, RuntimeError) as error:
         return {"error": error_json(error), "runs": runs}
 
@@ -335,7 +347,9 @@ async def call(client: Client, leases: Leases, request: Json) -> Json:
                 "accepted": gone.accepted_copies,
             }
         case "incr":
-            total = await done(client.incr(key, int(request["by"]), ttl=ttl, allow_accepted=True))
+            total = await done(
+                client.incr(key, int(request["by"]), ttl=ttl, allow_accepted=True, **sum_bounds(request))
+            )
             return {"value": str(total.value), "ts": str(total.ts), "accepted": total.accepted_copies}
         case "snapshot":
             return {"at": str(await done(client.snapshot()))}

@@ -106,6 +106,16 @@ def test_a_partial_snapshot_advances_or_restarts_with_all_its_keys(node: Node, c
     assert {keys.start for keys in snapshots[-1].reading} == {b"a", b"b", b"c"}
 
 
+def test_a_partial_snapshot_sends_many_earlier_reads_only_to_advance(node: Node, client: nn.Client) -> None:
+    same, later = (kv_pb2.SnapshotResponse(at=at, partial=True) for at in (110, 120))
+    row = kv_pb2.GetResponse()
+    node.will(*[same, row] * 40, later, later, row)
+    client.transaction(lambda txn: [txn.get(str(n)) for n in range(41)])
+    snapshots = [request for request in node.requests if isinstance(request, kv_pb2.SnapshotRequest)]
+    assert [len(request.earlier) for request in snapshots] == [*range(17), *[0] * 24, 40]
+    assert [get.at for get in node.requests if isinstance(get, kv_pb2.GetRequest)][-2:] == [110, 120]
+
+
 def test_a_failed_batch_sends_nothing_more(node: Node, client: nn.Client) -> None:
     node.will(COMMITTED, FORBIDDEN, COMMITTED)
     batch = client.batch()

@@ -14,6 +14,9 @@ interface Message {
   key?: string;
   keys: string[];
   by?: string;
+  min?: string;
+  max?: string;
+  keep_ttl?: boolean;
   lease: string;
   query: string;
   operation: string;
@@ -79,6 +82,7 @@ const leases = new Map<string, nomad.Lease>();
 
 const ERROR_TYPES = {
   schema_violation: nomad.SchemaViolationError,
+  bound_exceeded: nomad.BoundExceededError,
   duplicate: nomad.DuplicateValueError,
   incomplete_batch: nomad.IncompleteBatchError,
   lock_lost: nomad.LeaseLostError,
@@ -94,17 +98,20 @@ function lookUp<T>(map: Map<string, T>, name: string): T {
 }
 
 function toRange({ prefix, start, end }: Message): nomad.KeyRange {
-  return prefix === undefined ? { start: bytes(start), end: bytes(end) } : { prefix: bytes(prefix) };
+  return { prefix: bytes(prefix), start: bytes(start), end: bytes(end) };
 }
+
+const toSumBounds = ({ min, max }: Message): nomad.SumBounds => ({ min: integer(min), max: integer(max) });
 
 function toCondition({ exists, value, ts }: Message): nomad.Condition {
   if (exists !== undefined) return { exists };
   return ts === undefined ? { value: bytes(value) } : { ts: BigInt(ts) };
 }
 
-function toOperation({ op, key, value, ttl_ms, by }: Message): nomad.Operation {
-  if (op === "put") return { op, key: bytes(key), value: bytes(value), ttlMs: ttl_ms };
-  if (op === "incr") return { op, key: bytes(key), by: integer(by) ?? 1n, ttlMs: ttl_ms };
+function toOperation(message: Message): nomad.Operation {
+  const { op, key, value, ttl_ms, keep_ttl, by } = message;
+  if (op === "put") return { op, key: bytes(key), value: bytes(value), ttlMs: ttl_ms, keepTtl: keep_ttl };
+  if (op === "incr") return { op, key: bytes(key), by: integer(by) ?? 1n, ttlMs: ttl_ms, ...toSumBounds(message) };
   if (op === "get" || op === "delete") return { op, key: bytes(key) };
   throw new Error(`unknown operation ${op}`);
 }
@@ -162,7 +169,12 @@ async function step(client: nomad.Client, tx: nomad.Transaction, action: Message
     case "range":
       return { rows: await collect(tx.range(toRange(action.range))) };
     case "put":
-      tx.put(key, bytes(action.value));
+      tx.put(key, bytes(action.value), { ttlMs: action.ttl_ms, keepTtl: action.keep_ttl });
+      return {};
+    case "get_many":
+      return { values: (await tx.getMany(action.keys.map((name) => bytes(name)))).map((value) => value ?? null) };
+    case "add_blindly":
+      tx.add(key, BigInt(action.by ?? 1), toSumBounds(action));
       return {};
     case "delete":
       tx.delete(key);
@@ -186,13 +198,13 @@ async function step(client: nomad.Client, tx: nomad.Transaction, action: Message
 async function transaction(client: nomad.Client, body: Message[]): Promise<object> {
   let runs = 0;
   try {
-    const results = await client.transaction(async (tx) => {
+    const [results, { committedAt: ts }] = await client.transaction(async (tx) => {
       runs += 1;
       const done = [];
       for (const action of body) done.push(await step(client, tx, action, runs));
-      return done;
+      return [done, tx] as const;
     });
-    return { runs, results };
+    return { runs, results, ts };
   } catch (error) {
     return { runs, error: fromError(error) };
   }
@@ -334,7 +346,9 @@ async function execute(request: Message): Promise<object> {
     case "delete":
       return fromWrite(await client.delete(key, { if: condition, allowAccepted }));
     case "incr":
-      return fromAccepted(await client.incr(key, integer(request.by) ?? 1n, { ttlMs, allowAccepted }));
+      return fromAccepted(
+        await client.incr(key, integer(request.by) ?? 1n, { ttlMs, allowAccepted, ...toSumBounds(request) }),
+      );
     case "expire":
       return fromAccepted(await (request.persist ? client.persist(key) : client.expire(key, ttlMs ?? 0)));
     case "count":

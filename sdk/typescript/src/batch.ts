@@ -152,7 +152,7 @@ export function groupSender(retrier: Retrier, options: CallOptions): Send {
     const deadline = retrier.deadline(options);
     if (usesTransactions) {
       try {
-        await retrier.write("txn", { conditions: [], then, otherwise: [], at: 0n, reads: [] }, deadline);
+        await retrier.write("txn", wire.TxnRequest.create({ then }), deadline);
         onWritten(then.length, false);
         return;
       } catch (error) {

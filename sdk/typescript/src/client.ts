@@ -7,17 +7,7 @@ import { NomadList, NomadMap, NomadSet } from "./collections.js";
 import { GrpcConnection } from "./connection.js";
 import { type Context, defaultContextPath, readContext, validateContext } from "./context.js";
 import { ContextSource } from "./context-source.js";
-import {
-  fromResult,
-  fromRow,
-  type Row,
-  toCondition,
-  toInteger,
-  toKeyRange,
-  toOperation,
-  toTimestamp,
-  toTtl,
-} from "./data.js";
+import { fromResult, fromRow, type Row, toCondition, toKeyRange, toOperation, toTimestamp, toTtl } from "./data.js";
 import { systemClock } from "./deadline.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import { Graph } from "./graph.js";
@@ -162,10 +152,13 @@ export class Client {
   incr(key: Bytes, by: bigint | number, options: IncrOptions & Acceptance): Promise<OrAccepted<Incremented>>;
   incr(key: Bytes, by?: bigint | number, options?: IncrOptions): Promise<Incremented>;
   async incr(key: Bytes, by: bigint | number = 1n, options: IncrOptions & Partial<Acceptance> = {}): Promise<object> {
-    checkOptions("incr", options, "ttlMs", "allowAccepted");
-    const { allowAccepted = false } = options;
-    const request = { key: toBuffer(key), by: toInteger("by", by), ttlMs: toTtl(options), allowAccepted };
-    const response = await this.#retrier.write("incr", request, this.#retrier.deadline(options));
+    checkOptions("incr", options, "ttlMs", "min", "max", "allowAccepted");
+    const { allowAccepted = false, ttlMs, min, max } = options;
+    const { key: name, incr, add } = toOperation({ op: "incr", key, by, ttlMs, min, max });
+    const deadline = this.#retrier.deadline(options);
+    const response = await (incr
+      ? this.#retrier.write("incr", { key: name, ...incr, allowAccepted }, deadline)
+      : this.#retrier.write("add", { key: name, add }, deadline));
     return orAccepted(response, { value: response.value, ts: response.ts });
   }
 
@@ -193,7 +186,7 @@ export class Client {
   /** Returns a timestamp for `at` or `after` that covers every write acknowledged before the call. */
   async snapshot(options: CallOptions = {}): Promise<bigint> {
     checkOptions("snapshot", options);
-    const request = { ranges: [], reading: [], extend: 0n, earlier: [] };
+    const request = wire.SnapshotRequest.create();
     const { at } = await this.#retrier.read("snapshot", request, this.#retrier.deadline(options));
     this.#retrier.pool.observe(at);
     return at;
@@ -206,7 +199,7 @@ export class Client {
     const conditions = (txn.if ?? []).map(({ key, ...test }) => ({ key: toBuffer(key), condition: toCondition(test) }));
     const then = (txn.then ?? []).map(toOperation);
     const otherwise = (txn.else ?? []).map(toOperation);
-    const request = { conditions, then, otherwise, at: 0n, reads: [] };
+    const request = wire.TxnRequest.create({ conditions, then, otherwise });
     const response = await this.#retrier.write("txn", request, this.#retrier.deadline(options));
     const executed = response.done ? then : otherwise;
     const results = response.results.map((result, index) => fromResult(executed[index], result));

@@ -25,12 +25,23 @@ export interface Expiry {
   ttlMs?: number | undefined;
 }
 
+export interface KeptExpiry extends Expiry {
+  /** An existing value passes on its expiry time, and `ttlMs` applies only to a new key. */
+  keepTtl?: boolean | undefined;
+}
+
+/** If a sum would be below `min` or above `max`, nothing is written, and the call throws a `BoundExceededError`. */
+export interface SumBounds {
+  min?: bigint | number | undefined;
+  max?: bigint | number | undefined;
+}
+
 /** An operation of a conditional transaction. */
 export type Operation =
   | { op: "get"; key: Bytes }
-  | ({ op: "put"; key: Bytes; value: Bytes } & Expiry)
+  | ({ op: "put"; key: Bytes; value: Bytes } & KeptExpiry)
   | { op: "delete"; key: Bytes }
-  | ({ op: "incr"; key: Bytes; by: bigint | number } & Expiry);
+  | ({ op: "incr"; key: Bytes; by: bigint | number } & Expiry & SumBounds);
 
 export type OperationResult =
   | { op: "get"; row: Row | undefined }
@@ -85,22 +96,33 @@ export function toOperation(operation: Operation): wire.Operation {
     case "get":
       checkProperties("a get operation", operation, ["op", "key"]);
       return { key, get: {} };
-    case "put":
-      checkProperties("a put operation", operation, ["op", "key", "value", "ttlMs"]);
-      return { key, put: { value: toBuffer(operation.value), ttlMs: toTtl(operation) } };
+    case "put": {
+      checkProperties("a put operation", operation, ["op", "key", "value", "ttlMs", "keepTtl"]);
+      const put = { value: toBuffer(operation.value), ttlMs: toTtl(operation) };
+      return operation.keepTtl ? { key, putKeepingTtl: put } : { key, put };
+    }
     case "delete":
       checkProperties("a delete operation", operation, ["op", "key"]);
       return { key, delete: {} };
-    case "incr":
-      checkProperties("an incr operation", operation, ["op", "key", "by", "ttlMs"]);
-      return { key, incr: { by: toInteger("by", operation.by), ttlMs: toTtl(operation) } };
+    case "incr": {
+      checkProperties("an incr operation", operation, ["op", "key", "by", "ttlMs", "min", "max"]);
+      const bound = (name: keyof SumBounds) =>
+        operation[name] === undefined ? undefined : toInteger(name, operation[name]);
+      const by = toInteger("by", operation.by);
+      return toAddition(key, { by, ttlMs: toTtl(operation), min: bound("min"), max: bound("max") });
+    }
     default:
       throw new TypeError("an operation must be get, put, delete or incr");
   }
 }
 
+/** Uses the kind that every release knows, unless the addition has a bound. */
+export function toAddition(key: Buffer, add: wire.AddOperation): wire.Operation {
+  return (add.min ?? add.max) === undefined ? { key, incr: { by: add.by, ttlMs: add.ttlMs } } : { key, add };
+}
+
 export function fromResult(operation: wire.Operation | undefined, result: wire.OperationResult): OperationResult {
   if (operation?.get) return { op: "get", row: result.row && fromRow(result.row) };
   if (operation?.delete) return { op: "delete", existed: result.existed };
-  return operation?.incr ? { op: "incr", value: result.value } : { op: "put" };
+  return (operation?.incr ?? operation?.add) ? { op: "incr", value: result.value } : { op: "put" };
 }

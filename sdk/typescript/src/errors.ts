@@ -85,6 +85,11 @@ export class DuplicateValueError extends NomadError {
   override readonly name = "DuplicateValueError";
 }
 
+/** The sum of an addition to `key` would be below its minimum or above its maximum. */
+export class BoundExceededError extends NomadError {
+  override readonly name = "BoundExceededError";
+}
+
 /** A lock or a registration is no longer held. */
 export class LeaseLostError extends NomadError {
   override readonly name = "LeaseLostError";

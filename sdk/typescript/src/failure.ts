@@ -4,6 +4,7 @@ import { status as Status } from "@grpc/grpc-js";
 
 import {
   AccessError,
+  BoundExceededError,
   ConflictError,
   DuplicateValueError,
   type ErrorDetails,
@@ -98,6 +99,7 @@ function errorClass(failure: NodeFailure): typeof NomadError {
   if (failure.isUnsupported || failure.report.code === "cluster_version") return UnsupportedError;
   if (failure.report.reason === "schema_violation") return SchemaViolationError;
   if (failure.report.reason === "duplicate_value") return DuplicateValueError;
+  if (failure.report.reason === "bound_exceeded") return BoundExceededError;
   switch (failure.status) {
     case Status.OUT_OF_RANGE:
       return HistoryExpiredError;

@@ -4,7 +4,7 @@ export type { Batch, BatchOptions } from "./batch.js";
 export { Client, type GetManyOptions, type GetOptions } from "./client.js";
 export type { CollectionReadOptions, NomadList, NomadMap, NomadSet, Updated, UpdateOptions } from "./collections.js";
 export { type Context, parseContext, readContext } from "./context.js";
-export type { Condition, Expiry, Operation, OperationResult, Row } from "./data.js";
+export type { Condition, Expiry, KeptExpiry, Operation, OperationResult, Row, SumBounds } from "./data.js";
 export * from "./errors.js";
 export type { Edge, EdgeId, Graph, Vertex, VertexDeletion } from "./graph.js";
 export type { AttemptEvent, BreakerEvent, CallEvent, Hooks, Method } from "./hooks.js";

@@ -5,10 +5,10 @@ import { checkProperties } from "./properties.js";
 /** A key or a value. A string is encoded as UTF-8. */
 export type Bytes = string | Uint8Array;
 
-/** Selects keys by a prefix, or from `start` (inclusive) to `end` (exclusive). `{}` selects all keys. */
-export type KeyRange =
-  | { prefix: Bytes; start?: never; end?: never }
-  | { prefix?: never; start?: Bytes | undefined; end?: Bytes | undefined };
+/** Selects the keys that have `prefix`, from `start` (inclusive) to `end` (exclusive). `{}` selects all keys. */
+export type KeyRange = { start?: Bytes | undefined; end?: Bytes | undefined } & (
+  { prefix: Bytes } | { prefix?: never }
+);
 
 /** A key range in which an empty `end` means unbounded. */
 export interface Bounds {
@@ -42,10 +42,9 @@ export function toBounds(range: KeyRange): Bounds {
   if ("prefix" in range && (prefix ?? start ?? end) === undefined) {
     throw new TypeError("the prefix of a range is undefined; to select all keys, pass {}");
   }
-  if (prefix === undefined) return { start: toBuffer(start ?? EMPTY), end: toBuffer(end ?? EMPTY) };
-  if (start !== undefined || end !== undefined) throw new TypeError("a range has a prefix or bounds, but not both");
-  const first = toBuffer(prefix);
-  return { start: first, end: prefixEnd(first) };
+  const [stem, from, to] = [toBuffer(prefix ?? EMPTY), toBuffer(start ?? EMPTY), toBuffer(end ?? EMPTY)];
+  const [first = EMPTY] = [prefixEnd(stem), to].filter(({ length }) => length > 0).sort((a, b) => a.compare(b));
+  return { start: from.compare(stem) > 0 ? from : stem, end: first };
 }
 
 export function boundsOfKey(key: Buffer): Bounds {

@@ -15,7 +15,7 @@ import type { Method, Request, Response } from "./rpc.js";
 import type { SnapshotHints } from "./transaction-snapshot.js";
 import { WriteWindow } from "./write-window.js";
 
-type WriteMethod = "put" | "delete" | "incr" | "txn" | "update";
+type WriteMethod = "put" | "delete" | "incr" | "add" | "txn" | "update";
 
 /** What a repetition of a request without an ID does: nothing that matters, the same again, or something else. */
 type Effect = "none" | "idempotent" | "once";

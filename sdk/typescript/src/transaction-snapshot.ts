@@ -4,14 +4,26 @@
 import { toKeyRange } from "./data.js";
 import type { Deadline } from "./deadline.js";
 import { ConflictError, UnavailableError } from "./errors.js";
-import { SnapshotRequest } from "./generated/nomad/v1/kv.js";
-import type { Bounds } from "./keys.js";
+import { SnapshotRequest, type SnapshotResponse } from "./generated/nomad/v1/kv.js";
+import { type Bounds, mapKey } from "./keys.js";
 import type { Retrier } from "./retry.js";
 
 /** After this many restarts, a transaction begins with a snapshot of all shards, which never restarts. */
 const RESTARTS_MAX = 8;
 /** How long a transaction waits for all shards before its closure starts without a snapshot. */
 const EAGER_MAX_MS = 2000;
+/** A partial snapshot with more reads restarts instead of advancing, and the next run names only so many. */
+const NAMED_MAX = 1000;
+/** More earlier reads are sent only if the timestamp of a partial snapshot must advance. */
+const NAMED_AT_ONCE_MAX = 16;
+
+/** One read. `limit` is the number of rows, negative for a reverse scan. By default, it reads all rows. */
+interface Reading extends Bounds {
+  limit?: number;
+}
+
+const nameOf = ({ start, end, limit = 0 }: Reading): string =>
+  `${limit} ${start.length} ${mapKey(start)}${mapKey(end)}`;
 
 /** What a client has learned from its earlier transactions. */
 export interface SnapshotHints {
@@ -27,7 +39,7 @@ export class TransactionSnapshot {
   readonly #retrier: Retrier;
   readonly #deadline: Deadline;
   /** A partial snapshot is fresh only for these keys. After a restart, the first read names them all. */
-  readonly #named: Bounds[];
+  readonly #named: Map<string, Reading>;
   #partial = false;
   #hasRead = false;
   #restarts: number;
@@ -37,7 +49,7 @@ export class TransactionSnapshot {
     this.#retrier = retrier;
     this.#deadline = deadline;
     this.#restarts = previous ? previous.#restarts : 0;
-    this.#named = previous && this.#restarts > 0 ? [...previous.#named] : [];
+    this.#named = new Map(previous && this.#restarts > 0 ? [...previous.#named].slice(0, NAMED_MAX) : []);
   }
 
   async begin(): Promise<void> {
@@ -71,24 +83,37 @@ export class TransactionSnapshot {
   }
 
   /** Returns a timestamp that is fresh for these keys. Concurrent calls take turns. */
-  cover(bounds: Bounds): Promise<bigint> {
-    const covered = this.#queue.then(() => this.#cover(bounds));
+  cover(reads: Reading[]): Promise<bigint> {
+    const covered = this.#queue.then(() => this.#cover(reads));
     this.#queue = covered.catch(() => undefined);
     return covered;
   }
 
-  async #cover(bounds: Bounds): Promise<bigint> {
+  async #cover(reads: Reading[]): Promise<bigint> {
     if (this.mustRestart) throw this.#restart(0);
-    if (!this.#hasRead) this.#recordFirstRead(bounds);
+    if (!this.#hasRead && reads[0]) this.#recordFirstRead(reads[0]);
     const extend = this.at;
-    const isSame = ({ start, end }: Bounds) => start.equals(bounds.start) && end.equals(bounds.end);
-    if (extend !== 0n && (!this.#partial || this.#named.some(isSame))) return extend;
-    const reading = [toKeyRange(bounds)];
-    const earlier = this.#named.map(toKeyRange);
-    await this.#request(extend === 0n ? { reading: [...reading, ...earlier] } : { reading, extend, earlier });
-    this.#named.push(bounds);
+    if (extend !== 0n && !this.#partial) return extend;
+    const added = reads.filter((read) => !this.#named.has(nameOf(read)));
+    if (extend === 0n) await this.#request({ reading: [...reads, ...this.#named.values()].map(toKeyRange) });
+    else if (added.length > 0) this.#adopt(await this.#extend(added));
+    for (const read of added) this.#named.set(nameOf(read), read);
     if (extend !== 0n && !this.#partial) throw this.#restart(1);
     return this.at;
+  }
+
+  /** Makes a partial snapshot fresh for further reads. The response is not partial if that is impossible. */
+  async #extend(added: Reading[]): Promise<Pick<SnapshotResponse, "at" | "partial">> {
+    const send = (earlier: Reading[]) => {
+      const limits = [...added, ...earlier].map(({ limit = 0 }) => BigInt(limit));
+      const fields = { extend: this.at, reading: added.map(toKeyRange), earlier: earlier.map(toKeyRange), limits };
+      return this.#retrier.read("snapshot", SnapshotRequest.create(fields), this.#deadline);
+    };
+    if (this.#named.size > NAMED_AT_ONCE_MAX) {
+      const response = await send([]);
+      if (response.at === this.at) return response;
+    }
+    return this.#named.size > NAMED_MAX ? { at: 0n, partial: false } : send([...this.#named.values()]);
   }
 
   #recordFirstRead(bounds: Bounds): void {
@@ -100,7 +125,10 @@ export class TransactionSnapshot {
   }
 
   async #request(fields: Partial<SnapshotRequest>, deadline = this.#deadline): Promise<void> {
-    const { at, partial } = await this.#retrier.read("snapshot", SnapshotRequest.create(fields), deadline);
+    this.#adopt(await this.#retrier.read("snapshot", SnapshotRequest.create(fields), deadline));
+  }
+
+  #adopt({ at, partial }: Pick<SnapshotResponse, "at" | "partial">): void {
     if (at !== 0n) this.#retrier.pool.observe(at);
     if (at !== 0n && !partial) this.#retrier.snapshotHints.isDegraded = false;
     this.at = at;

@@ -1,6 +1,6 @@
 // Optimistic transactions: a closure reads at one snapshot and buffers its writes, and the commit validates the reads.
 
-import { type Expiry, toKeyRange, toOperation } from "./data.js";
+import { type KeptExpiry, type SumBounds, toKeyRange, toOperation } from "./data.js";
 import type { Deadline } from "./deadline.js";
 import { ConflictError, HistoryExpiredError, LeaseLostError, NomadError, UnavailableError } from "./errors.js";
 import * as wire from "./generated/nomad/v1/kv.js";
@@ -14,6 +14,7 @@ import {
   splitAfter,
   toBounds,
   toBuffer,
+  toBuffers,
 } from "./keys.js";
 import type { Lock } from "./lock.js";
 import { type CallOptions, checkOptions } from "./options.js";
@@ -21,6 +22,7 @@ import { checkProperties } from "./properties.js";
 import { scan, type ScanOptions, toLimit } from "./range.js";
 import type { Retrier } from "./retry.js";
 import { TransactionSnapshot } from "./transaction-snapshot.js";
+import { additionIn, applyWrite, WriteBuffer } from "./write-buffer.js";
 
 /** A key and its value in a transaction. It has no timestamp, because it may be an uncommitted write. */
 export interface Entry {
@@ -32,15 +34,25 @@ export interface Entry {
 export interface Transaction {
   /** The timestamp of the snapshot. If a shard was unavailable, using it restarts the closure, which waits for all shards. */
   readonly at: bigint;
+  /** The commit timestamp, or `undefined` before the commit. Without writes, it is that of the snapshot. */
+  readonly committedAt: bigint | undefined;
   /** Returns the key's value, or `undefined` if the key does not exist. */
   get(key: Bytes): Promise<Buffer | undefined>;
+  /** Returns the values of up to 1,024 keys in one round, in the order of the keys. */
+  getMany(keys: Iterable<Bytes>): Promise<(Buffer | undefined)[]>;
   /**
    * Iterates over a range, including the transaction's writes from before the iteration. A concurrent change to the
    * part that has been iterated over, including an insertion, is a conflict.
    */
   range(range: KeyRange, options?: ScanOptions): AsyncGenerator<Entry, void>;
   /** Buffers a write until the commit. */
-  put(key: Bytes, value: Bytes, options?: Expiry): void;
+  put(key: Bytes, value: Bytes, options?: KeptExpiry): void;
+  /**
+   * Adds to the key's decimal integer at the commit. This reads nothing, so other writes of the key are no conflict,
+   * unless the closure also reads it. Add to the most popular key first: it takes no lock. After an exceeded bound, the
+   * closure does not run again. A later put or delete of the key replaces the addition.
+   */
+  add(key: Bytes, by: bigint | number, bounds?: SumBounds): void;
   /** Buffers a deletion until the commit. */
   delete(key: Bytes): void;
   /** Lets the transaction commit only while the lock is held. Throws a `LeaseLostError` if it is not held. */
@@ -82,10 +94,11 @@ export async function runTransaction<T>(
 }
 
 class Run implements Transaction {
+  committedAt: bigint | undefined;
   readonly #retrier: Retrier;
   readonly #deadline: Deadline;
   readonly #snapshot: TransactionSnapshot;
-  readonly #writes = new Map<string, wire.Operation>();
+  readonly #writes = new WriteBuffer();
   readonly #readKeys = new Map<string, Buffer>();
   /** For each iteration, the part of its range that the closure has seen. */
   readonly #readRanges = new Map<symbol, Bounds>();
@@ -105,11 +118,31 @@ class Run implements Transaction {
   async get(bytes: Bytes): Promise<Buffer | undefined> {
     this.#checkActive();
     const key = toBuffer(bytes);
-    const own = this.#writes.get(mapKey(key));
-    if (own) return own.put && Buffer.from(own.put.value);
-    this.#readKeys.set(mapKey(key), key);
-    const request = wire.GetRequest.create({ key, at: await this.#snapshot.cover(boundsOfKey(key)) });
-    return (await this.#retrier.read("get", request, this.#deadline)).row?.value;
+    const own = this.#writes.get(key);
+    if (own && !additionIn(own)) return applyWrite(own, undefined);
+    const request = wire.GetRequest.create({ key, at: await this.#cover([key]) });
+    return applyWrite(own, (await this.#retrier.read("get", request, this.#deadline)).row?.value);
+  }
+
+  async getMany(names: Iterable<Bytes>): Promise<(Buffer | undefined)[]> {
+    this.#checkActive();
+    const all = toBuffers(names).map((key) => ({ key, own: this.#writes.get(key) }));
+    const keys = all.filter(({ own }) => !own || additionIn(own)).map(({ key }) => key);
+    const stored = new Map<string, Buffer>();
+    if (keys.length > 0) {
+      const request = wire.GetManyRequest.create({ keys, at: await this.#cover(keys) });
+      for (const { row } of (await this.#retrier.read("getMany", request, this.#deadline)).results) {
+        if (row?.collection) throw new NomadError("the key holds a collection", { code: "collection", key: row.key });
+        if (row) stored.set(mapKey(row.key), row.value);
+      }
+    }
+    return all.map(({ key, own }) => applyWrite(own, stored.get(mapKey(key))));
+  }
+
+  /** Adds keys to the read set, and returns the timestamp at which to read them. */
+  #cover(keys: Buffer[]): Promise<bigint> {
+    for (const key of keys) this.#readKeys.set(mapKey(key), key);
+    return this.#snapshot.cover(keys.map(boundsOfKey));
   }
 
   async *range(range: KeyRange, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
@@ -119,12 +152,13 @@ class Run implements Transaction {
     const reverse = options.reverse ?? false;
     let remaining = toLimit(options);
     if (remaining === 0) return;
-    const own = [...this.#writes.values()].filter(({ key }) => contains(bounds, key));
-    const at = await this.#snapshot.cover(bounds);
+    const written = this.#writes.operations().filter(({ key }) => contains(bounds, key));
+    const own = await Promise.all(written.map(async ({ key }) => ({ key, value: await this.get(key) })));
+    // Each own deletion can hide one stored row.
+    const limit = remaining + written.filter((write) => write.delete).length;
+    const at = await this.#snapshot.cover([{ ...bounds, limit: limit === Infinity ? 0 : reverse ? -limit : limit }]);
     const { remainingMs: timeoutMs, stepMs: attemptTimeoutMs, signal, affinity } = this.#deadline;
     if (timeoutMs <= 0) throw new UnavailableError("the timeout passed before the range could be read");
-    // Each own deletion can hide one stored row.
-    const limit = remaining + own.filter((write) => write.delete).length;
     const stored = scan(this.#retrier, bounds, { at, reverse, limit, timeoutMs, attemptTimeoutMs, signal }, affinity);
     const iteration = Symbol();
     for await (const entry of overlay(stored, own, reverse)) {
@@ -136,9 +170,14 @@ class Run implements Transaction {
     this.#readRanges.set(iteration, bounds);
   }
 
-  put(key: Bytes, value: Bytes, options: Expiry = {}): void {
-    checkProperties("the options of put in a transaction", options, ["ttlMs"]);
-    this.#buffer(toOperation({ op: "put", key, value, ttlMs: options.ttlMs }));
+  put(key: Bytes, value: Bytes, options: KeptExpiry = {}): void {
+    checkProperties("the options of put in a transaction", options, ["ttlMs", "keepTtl"]);
+    this.#buffer(toOperation({ op: "put", key, value, ...options }));
+  }
+
+  add(key: Bytes, by: bigint | number, bounds: SumBounds = {}): void {
+    checkProperties("the bounds of add", bounds, ["min", "max"]);
+    this.#buffer(toOperation({ op: "incr", key, by, ...bounds }));
   }
 
   delete(key: Bytes): void {
@@ -156,21 +195,24 @@ class Run implements Transaction {
 
   /** A run without writes has seen one consistent snapshot, and needs no validation. */
   async commit(): Promise<void> {
-    if (this.#writes.size === 0) return;
+    if (this.#writes.size === 0) {
+      this.committedAt = this.#snapshot.at;
+      return;
+    }
     const reads: wire.Read[] = [
       ...[...this.#readKeys.values()].map((key) => ({ key })),
       ...[...this.#readRanges.values()].map((bounds) => ({ range: toKeyRange(bounds) })),
     ];
     // The first read has failed or is still pending, and a read set needs a timestamp.
     const [first] = this.#readKeys.values();
-    if (first && this.#snapshot.at === 0n) await this.#snapshot.cover(boundsOfKey(first));
-    const request = { conditions: [], then: [...this.#writes.values()], otherwise: [], at: this.#snapshot.at, reads };
-    await this.#retrier.write("txn", request, this.#deadline, true);
+    if (first && this.#snapshot.at === 0n) await this.#cover([first]);
+    const request = wire.TxnRequest.create({ then: this.#writes.operations(), at: this.#snapshot.at, reads });
+    this.committedAt = (await this.#retrier.write("txn", request, this.#deadline, true)).ts;
   }
 
   #buffer(write: wire.Operation): void {
     this.#checkActive();
-    this.#writes.set(mapKey(write.key), write);
+    this.#writes.write(write);
   }
 
   #checkActive(): void {
@@ -181,14 +223,14 @@ class Run implements Transaction {
 /** Merges sorted rows with buffered writes, which take precedence. */
 async function* overlay(
   stored: AsyncIterable<Entry>,
-  writes: wire.Operation[],
+  writes: { key: Buffer; value: Buffer | undefined }[],
   reverse: boolean,
 ): AsyncGenerator<Entry, void> {
   const order = (a: Buffer, b: Buffer): number => (reverse ? b.compare(a) : a.compare(b));
   const written = new Set(writes.map(({ key }) => mapKey(key)));
   // A stack, with the next entry on top.
   const pending = writes
-    .flatMap(({ key, put }) => (put ? [{ key: Buffer.from(key), value: Buffer.from(put.value) }] : []))
+    .flatMap(({ key, value }) => (value ? [{ key: Buffer.from(key), value }] : []))
     .sort((a, b) => order(b.key, a.key));
   for await (const { key, value } of stored) {
     for (let next = pending.at(-1); next && order(next.key, key) <= 0; next = pending.at(-1)) {

@@ -38,7 +38,7 @@ export async function* follow(
 ): AsyncGenerator<WatchEvent, void> {
   const once = options.once ?? false;
   let after = toTimestamp("after", options.after);
-  const request = () => ({ range: toKeyRange(bounds), after, once });
+  const request = () => ({ range: toKeyRange(bounds), after, once, previous: false });
   const plan = { request, quietMs: PROGRESS_INTERVAL_MS, endless: !once };
   for await (const { ts, changes } of retrier.stream("changes", plan, options)) {
     options.signal?.throwIfAborted();

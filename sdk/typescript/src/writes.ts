@@ -1,6 +1,6 @@
 // The options and results of writes and conditional transactions.
 
-import type { Condition, Expiry, Operation, OperationResult, Row } from "./data.js";
+import type { Condition, Expiry, Operation, OperationResult, Row, SumBounds } from "./data.js";
 import type { Bytes } from "./keys.js";
 import type { CallOptions } from "./options.js";
 
@@ -12,7 +12,7 @@ export interface WriteOptions extends CallOptions {
 export interface PutOptions extends WriteOptions, Expiry {}
 
 /** `ttlMs` applies only if the increment creates the key. */
-export interface IncrOptions extends CallOptions, Expiry {}
+export interface IncrOptions extends CallOptions, Expiry, SumBounds {}
 
 export interface Acceptance {
   /**

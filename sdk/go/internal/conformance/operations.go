@@ -43,6 +43,10 @@ func (c *client) execute(ctx context.Context, q request) (object, error) {
 		result, err := c.Delete(ctx, key, conditions...)
 		return conditional(object{"ts": decimal(result.Timestamp), "existed": result.Existed}, err)
 	case "incr":
+		if bounds := q.bounds(); bounds != nil {
+			result, err := c.IncrWithin(ctx, key, q.By, q.ttl(), bounds...)
+			return object{"value": decimal(result.Sum), "ts": decimal(result.Timestamp)}, err
+		}
 		result, err := c.IncrWithTTL(ctx, key, q.By, q.ttl())
 		return object{"value": decimal(result.Sum), "ts": decimal(result.Timestamp)}, err
 	case "snapshot":
@@ -179,7 +183,7 @@ func (c *client) txn(ctx context.Context, q request) (object, error) {
 
 func (c *client) transaction(ctx context.Context, body []request) (object, error) {
 	runs, results := 0, make([]object, len(body))
-	_, err := c.Transact(ctx, func(ctx context.Context, tx *nodenomad.Tx) (err error) {
+	ts, err := c.Transact(ctx, func(ctx context.Context, tx *nodenomad.Tx) (err error) {
 		runs++
 		for i, step := range body {
 			if results[i], err = c.step(ctx, tx, step, runs); err != nil {
@@ -188,7 +192,7 @@ func (c *client) transaction(ctx context.Context, body []request) (object, error
 		}
 		return nil
 	})
-	return object{"runs": runs, "results": results}, err
+	return object{"runs": runs, "results": results, "ts": decimal(ts)}, err
 }
 
 func (c *client) step(ctx context.Context, tx *nodenomad.Tx, q request, run int) (_ object, err error) {
@@ -202,7 +206,21 @@ func (c *client) step(ctx context.Context, tx *nodenomad.Tx, q request, run int)
 	case "range":
 		return collect(tx.Range(ctx, q.keys(), q.rangeOptions()...))
 	case "put":
+		if q.KeepTTL {
+			return object{}, tx.PutKeepingTTL(key, q.value(), q.ttl())
+		}
 		err = tx.Put(key, q.value(), q.ttl())
+	case "get_many":
+		rows, err := tx.GetMany(ctx, texts(q.Keys))
+		values := make([]any, len(rows))
+		for i, row := range rows {
+			if row != nil {
+				values[i] = latin1(row.Value)
+			}
+		}
+		return object{"values": values}, err
+	case "add_blindly":
+		err = tx.Add(key, q.By, q.bounds()...)
 	case "delete":
 		err = tx.Delete(key)
 	case "add":

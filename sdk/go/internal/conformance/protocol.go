@@ -48,6 +48,8 @@ type request struct {
 	Value       *latin1
 	TTLMs       int                 `json:"ttl_ms"`
 	By          int64               `json:",string"`
+	Min, Max    *int64              `json:",string"`
+	KeepTTL     bool                `json:"keep_ttl"`
 	At, After   nodenomad.Timestamp `json:",string"`
 	Stale       bool
 	SkipRenewal bool `json:"skip_renewal"`
@@ -119,10 +121,18 @@ func (r request) keys() nodenomad.KeyRange {
 	if r.Range == nil {
 		return nodenomad.KeyRange{}
 	}
-	if r.Range.Prefix != "" {
-		return nodenomad.Prefix(string(r.Range.Prefix))
+	bounds := nodenomad.KeyRange{Start: string(r.Range.Start), End: string(r.Range.End)}
+	return nodenomad.Prefix(string(r.Range.Prefix)).Intersect(bounds)
+}
+
+func (r request) bounds() (bounds []nodenomad.Bound) {
+	if r.Min != nil {
+		bounds = append(bounds, nodenomad.Min(*r.Min))
 	}
-	return nodenomad.KeyRange{Start: string(r.Range.Start), End: string(r.Range.End)}
+	if r.Max != nil {
+		bounds = append(bounds, nodenomad.Max(*r.Max))
+	}
+	return bounds
 }
 
 func (r request) rangeOptions() []nodenomad.RangeOption {
@@ -165,10 +175,13 @@ func convertOps(requests []request) []nodenomad.Op {
 			ops[i] = nodenomad.GetOp(key)
 		case "put":
 			ops[i] = nodenomad.PutOp(key, r.value(), r.ttl())
+			if r.KeepTTL {
+				ops[i] = nodenomad.PutKeepingTTLOp(key, r.value(), r.ttl())
+			}
 		case "delete":
 			ops[i] = nodenomad.DeleteOp(key)
 		case "incr":
-			ops[i] = nodenomad.IncrWithTTLOp(key, r.By, r.ttl())
+			ops[i] = nodenomad.IncrWithinOp(key, r.By, r.ttl(), r.bounds()...)
 		}
 	}
 	return ops
@@ -213,6 +226,8 @@ func encodeError(err error) object {
 		encoded["type"] = "duplicate"
 	} else if errors.Is(err, nodenomad.ErrIncompleteBatch) {
 		encoded["type"] = "incomplete_batch"
+	} else if errors.Is(err, nodenomad.ErrBoundExceeded) {
+		encoded["type"] = "bound_exceeded"
 	} else if errors.Is(err, nodenomad.ErrLeaseLost) {
 		encoded["type"] = "lock_lost"
 	}

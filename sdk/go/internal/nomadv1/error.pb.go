@@ -113,7 +113,7 @@ type Error struct {
 	Retryable bool `protobuf:"varint,8,opt,name=retryable,proto3" json:"retryable,omitempty"`
 	// How long to wait before a retry, in milliseconds. 0 if the node has no advice.
 	RetryAfterMs uint64 `protobuf:"varint,9,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// For `conflict`, `not_a_number` and `overflow`: the key, if it is known.
+	// For `conflict`, `bound_exceeded`, `not_a_number` and `overflow`: the key, if it is known.
 	Key []byte `protobuf:"bytes,10,opt,name=key,proto3" json:"key,omitempty"`
 	// For the unknown outcome of a transaction: its name, which `nomad txn outcome` accepts.
 	Transaction string `protobuf:"bytes,11,opt,name=transaction,proto3" json:"transaction,omitempty"`
@@ -126,7 +126,10 @@ type Error struct {
 	// For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole.
 	Field string `protobuf:"bytes,15,opt,name=field,proto3" json:"field,omitempty"`
 	// If `Kv.Batch` has refused one operation before it wrote any: the index of that operation, from 0.
-	Operation     *uint64 `protobuf:"varint,16,opt,name=operation,proto3,oneof" json:"operation,omitempty"`
+	Operation *uint64 `protobuf:"varint,16,opt,name=operation,proto3,oneof" json:"operation,omitempty"`
+	// For the `conflict` of an optimistic transaction: pass it to `Snapshot` and `Txn` in the next run, without a backoff.
+	// Empty if that run cannot have a turn.
+	Ticket        []byte `protobuf:"bytes,30,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -273,11 +276,18 @@ func (x *Error) GetOperation() uint64 {
 	return 0
 }
 
+func (x *Error) GetTicket() []byte {
+	if x != nil {
+		return x.Ticket
+	}
+	return nil
+}
+
 var File_nomad_v1_error_proto protoreflect.FileDescriptor
 
 const file_nomad_v1_error_proto_rawDesc = "" +
 	"\n" +
-	"\x14nomad/v1/error.proto\x12\bnomad.v1\"\xce\x03\n" +
+	"\x14nomad/v1/error.proto\x12\bnomad.v1\"\xe6\x03\n" +
 	"\x05Error\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x18\n" +
@@ -298,7 +308,8 @@ const file_nomad_v1_error_proto_rawDesc = "" +
 	"\x06reason\x18\r \x01(\tR\x06reason\x12\x16\n" +
 	"\x06schema\x18\x0e \x01(\tR\x06schema\x12\x14\n" +
 	"\x05field\x18\x0f \x01(\tR\x05field\x12!\n" +
-	"\toperation\x18\x10 \x01(\x04H\x00R\toperation\x88\x01\x01B\f\n" +
+	"\toperation\x18\x10 \x01(\x04H\x00R\toperation\x88\x01\x01\x12\x16\n" +
+	"\x06ticket\x18\x1e \x01(\fR\x06ticketB\f\n" +
 	"\n" +
 	"_operation*T\n" +
 	"\aOutcome\x12\x17\n" +

@@ -13,6 +13,7 @@
 // | GetMany | works, without `at` | works | works | `Row.collection` |
 // | Put, Delete, Batch | works | may be accepted; no conditions | checked | replaces or deletes it |
 // | Incr | works | may be accepted | reason `schema_violation` | an error |
+// | Add | works | refused with a bound | reason `schema_violation` | an error |
 // | Expire | works | may be accepted | works | works |
 // | Txn | reason `memory_tier` | only reads | checked | `Row.collection` |
 // | Range | see `RangeResponse` | works | works | skipped |
@@ -391,11 +392,11 @@ func (x *Row) GetCollection() bool {
 	return false
 }
 
-// Selects keys by a prefix, or by bounds. An empty message selects all keys. To select exactly one key, set `start` to
+// Selects keys by a prefix and by bounds. An empty message selects all keys. To select exactly one key, set `start` to
 // the key, and `end` to the key followed by a zero byte.
 type KeyRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Cannot be combined with `start` or `end`.
+	// Release 0.5.0 refuses a prefix together with `start` or `end`.
 	Prefix []byte `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The first key, inclusive. Empty means the lowest key.
 	Start []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
@@ -1196,6 +1197,66 @@ func (x *IncrRequest) GetTtlMs() uint64 {
 	return 0
 }
 
+type AddRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Add           *AddOperation          `protobuf:"bytes,2,opt,name=add,proto3" json:"add,omitempty"`
+	Id            *WriteId               `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddRequest) Reset() {
+	*x = AddRequest{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddRequest) ProtoMessage() {}
+
+func (x *AddRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddRequest.ProtoReflect.Descriptor instead.
+func (*AddRequest) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *AddRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *AddRequest) GetAdd() *AddOperation {
+	if x != nil {
+		return x.Add
+	}
+	return nil
+}
+
+func (x *AddRequest) GetId() *WriteId {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
 type IncrResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The sum.
@@ -1209,7 +1270,7 @@ type IncrResponse struct {
 
 func (x *IncrResponse) Reset() {
 	*x = IncrResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[13]
+	mi := &file_nomad_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1221,7 +1282,7 @@ func (x *IncrResponse) String() string {
 func (*IncrResponse) ProtoMessage() {}
 
 func (x *IncrResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[13]
+	mi := &file_nomad_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1234,7 +1295,7 @@ func (x *IncrResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrResponse.ProtoReflect.Descriptor instead.
 func (*IncrResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *IncrResponse) GetValue() int64 {
@@ -1280,7 +1341,7 @@ type ExpireRequest struct {
 
 func (x *ExpireRequest) Reset() {
 	*x = ExpireRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[14]
+	mi := &file_nomad_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1292,7 +1353,7 @@ func (x *ExpireRequest) String() string {
 func (*ExpireRequest) ProtoMessage() {}
 
 func (x *ExpireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[14]
+	mi := &file_nomad_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1305,7 +1366,7 @@ func (x *ExpireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireRequest.ProtoReflect.Descriptor instead.
 func (*ExpireRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ExpireRequest) GetKey() []byte {
@@ -1372,7 +1433,7 @@ type ExpireResponse struct {
 
 func (x *ExpireResponse) Reset() {
 	*x = ExpireResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[15]
+	mi := &file_nomad_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1445,7 @@ func (x *ExpireResponse) String() string {
 func (*ExpireResponse) ProtoMessage() {}
 
 func (x *ExpireResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[15]
+	mi := &file_nomad_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1458,7 @@ func (x *ExpireResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireResponse.ProtoReflect.Descriptor instead.
 func (*ExpireResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ExpireResponse) GetExisted() bool {
@@ -1432,7 +1493,7 @@ type BatchRequest struct {
 
 func (x *BatchRequest) Reset() {
 	*x = BatchRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[16]
+	mi := &file_nomad_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1444,7 +1505,7 @@ func (x *BatchRequest) String() string {
 func (*BatchRequest) ProtoMessage() {}
 
 func (x *BatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[16]
+	mi := &file_nomad_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1457,7 +1518,7 @@ func (x *BatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchRequest.ProtoReflect.Descriptor instead.
 func (*BatchRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BatchRequest) GetOperations() []*Operation {
@@ -1481,7 +1542,7 @@ type BatchResponse struct {
 
 func (x *BatchResponse) Reset() {
 	*x = BatchResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[17]
+	mi := &file_nomad_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1493,7 +1554,7 @@ func (x *BatchResponse) String() string {
 func (*BatchResponse) ProtoMessage() {}
 
 func (x *BatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[17]
+	mi := &file_nomad_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1506,7 +1567,7 @@ func (x *BatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResponse.ProtoReflect.Descriptor instead.
 func (*BatchResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BatchResponse) GetResults() []*BatchResult {
@@ -1534,7 +1595,7 @@ type BatchResult struct {
 
 func (x *BatchResult) Reset() {
 	*x = BatchResult{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[18]
+	mi := &file_nomad_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1546,7 +1607,7 @@ func (x *BatchResult) String() string {
 func (*BatchResult) ProtoMessage() {}
 
 func (x *BatchResult) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[18]
+	mi := &file_nomad_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1559,7 +1620,7 @@ func (x *BatchResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResult.ProtoReflect.Descriptor instead.
 func (*BatchResult) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BatchResult) GetState() BatchState {
@@ -1593,7 +1654,7 @@ type MultiplexRequest struct {
 
 func (x *MultiplexRequest) Reset() {
 	*x = MultiplexRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[19]
+	mi := &file_nomad_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1605,7 +1666,7 @@ func (x *MultiplexRequest) String() string {
 func (*MultiplexRequest) ProtoMessage() {}
 
 func (x *MultiplexRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[19]
+	mi := &file_nomad_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1618,7 +1679,7 @@ func (x *MultiplexRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MultiplexRequest.ProtoReflect.Descriptor instead.
 func (*MultiplexRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MultiplexRequest) GetCalls() []*SingleCall {
@@ -1648,7 +1709,7 @@ type SingleCall struct {
 
 func (x *SingleCall) Reset() {
 	*x = SingleCall{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[20]
+	mi := &file_nomad_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +1721,7 @@ func (x *SingleCall) String() string {
 func (*SingleCall) ProtoMessage() {}
 
 func (x *SingleCall) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[20]
+	mi := &file_nomad_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +1734,7 @@ func (x *SingleCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SingleCall.ProtoReflect.Descriptor instead.
 func (*SingleCall) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SingleCall) GetRequest() isSingleCall_Request {
@@ -1769,7 +1830,7 @@ type MultiplexResponse struct {
 
 func (x *MultiplexResponse) Reset() {
 	*x = MultiplexResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[21]
+	mi := &file_nomad_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1781,7 +1842,7 @@ func (x *MultiplexResponse) String() string {
 func (*MultiplexResponse) ProtoMessage() {}
 
 func (x *MultiplexResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[21]
+	mi := &file_nomad_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1794,7 +1855,7 @@ func (x *MultiplexResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MultiplexResponse.ProtoReflect.Descriptor instead.
 func (*MultiplexResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MultiplexResponse) GetResults() []*SingleResult {
@@ -1833,7 +1894,7 @@ type SingleResult struct {
 
 func (x *SingleResult) Reset() {
 	*x = SingleResult{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[22]
+	mi := &file_nomad_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1845,7 +1906,7 @@ func (x *SingleResult) String() string {
 func (*SingleResult) ProtoMessage() {}
 
 func (x *SingleResult) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[22]
+	mi := &file_nomad_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1858,7 +1919,7 @@ func (x *SingleResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SingleResult.ProtoReflect.Descriptor instead.
 func (*SingleResult) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SingleResult) GetIndex() uint32 {
@@ -1985,7 +2046,7 @@ type LeaderHint struct {
 
 func (x *LeaderHint) Reset() {
 	*x = LeaderHint{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[23]
+	mi := &file_nomad_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1997,7 +2058,7 @@ func (x *LeaderHint) String() string {
 func (*LeaderHint) ProtoMessage() {}
 
 func (x *LeaderHint) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[23]
+	mi := &file_nomad_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2010,7 +2071,7 @@ func (x *LeaderHint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderHint.ProtoReflect.Descriptor instead.
 func (*LeaderHint) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *LeaderHint) GetStart() []byte {
@@ -2044,7 +2105,7 @@ type CountRequest struct {
 
 func (x *CountRequest) Reset() {
 	*x = CountRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[24]
+	mi := &file_nomad_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +2117,7 @@ func (x *CountRequest) String() string {
 func (*CountRequest) ProtoMessage() {}
 
 func (x *CountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[24]
+	mi := &file_nomad_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +2130,7 @@ func (x *CountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountRequest.ProtoReflect.Descriptor instead.
 func (*CountRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CountRequest) GetRange() *KeyRange {
@@ -2090,7 +2151,7 @@ type CountResponse struct {
 
 func (x *CountResponse) Reset() {
 	*x = CountResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[25]
+	mi := &file_nomad_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2102,7 +2163,7 @@ func (x *CountResponse) String() string {
 func (*CountResponse) ProtoMessage() {}
 
 func (x *CountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[25]
+	mi := &file_nomad_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2115,7 +2176,7 @@ func (x *CountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountResponse.ProtoReflect.Descriptor instead.
 func (*CountResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CountResponse) GetCount() uint64 {
@@ -2142,7 +2203,7 @@ type DeletePrefixRequest struct {
 
 func (x *DeletePrefixRequest) Reset() {
 	*x = DeletePrefixRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[26]
+	mi := &file_nomad_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2154,7 +2215,7 @@ func (x *DeletePrefixRequest) String() string {
 func (*DeletePrefixRequest) ProtoMessage() {}
 
 func (x *DeletePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[26]
+	mi := &file_nomad_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2167,7 +2228,7 @@ func (x *DeletePrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePrefixRequest.ProtoReflect.Descriptor instead.
 func (*DeletePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeletePrefixRequest) GetPrefix() []byte {
@@ -2191,7 +2252,7 @@ type DeletePrefixResponse struct {
 
 func (x *DeletePrefixResponse) Reset() {
 	*x = DeletePrefixResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[27]
+	mi := &file_nomad_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2203,7 +2264,7 @@ func (x *DeletePrefixResponse) String() string {
 func (*DeletePrefixResponse) ProtoMessage() {}
 
 func (x *DeletePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[27]
+	mi := &file_nomad_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2216,7 +2277,7 @@ func (x *DeletePrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePrefixResponse.ProtoReflect.Descriptor instead.
 func (*DeletePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeletePrefixResponse) GetDeleted() uint64 {
@@ -2243,6 +2304,9 @@ func (x *DeletePrefixResponse) GetSkippedPrefixes() [][]byte {
 // A transaction has one of two forms. A conditional transaction has `conditions`, `then` and `otherwise`. An optimistic
 // transaction has `at`, `reads` and `then`: it fails with `conflict` if anything in `reads` has changed or expired
 // since `at`. A key can appear only once in each list of conditions or operations.
+//
+// Operations do not belong to the read set, so other writes of their keys are no conflict. Put the most popular key
+// first in `then`: that key takes no lock.
 type TxnRequest struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Conditions []*TxnCondition        `protobuf:"bytes,1,rep,name=conditions,proto3" json:"conditions,omitempty"`
@@ -2256,14 +2320,20 @@ type TxnRequest struct {
 	Reads []*Read `protobuf:"bytes,5,rep,name=reads,proto3" json:"reads,omitempty"`
 	// With an ID, the node makes one attempt and reports a conflict to the client. Without one, it retries a conditional
 	// transaction itself.
-	Id            *WriteId `protobuf:"bytes,6,opt,name=id,proto3" json:"id,omitempty"`
+	Id *WriteId `protobuf:"bytes,6,opt,name=id,proto3" json:"id,omitempty"`
+	// The `cursor` of a `FeedBatch`, which the commit marks as consumed. It cannot be combined with `conditions` or
+	// `otherwise`. Unless the feed is at the start of that batch, the call fails with the reason `feed_moved`.
+	Advance string `protobuf:"bytes,20,opt,name=advance,proto3" json:"advance,omitempty"`
+	// The ticket of the run's turn, from `SnapshotResponse`. The request ends the turn. To end a run without a commit, send
+	// a request with only `at` and the ticket.
+	Ticket        []byte `protobuf:"bytes,30,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	mi := &file_nomad_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2275,7 +2345,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	mi := &file_nomad_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2288,7 +2358,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TxnRequest) GetConditions() []*TxnCondition {
@@ -2333,6 +2403,20 @@ func (x *TxnRequest) GetId() *WriteId {
 	return nil
 }
 
+func (x *TxnRequest) GetAdvance() string {
+	if x != nil {
+		return x.Advance
+	}
+	return ""
+}
+
+func (x *TxnRequest) GetTicket() []byte {
+	if x != nil {
+		return x.Ticket
+	}
+	return nil
+}
+
 type TxnCondition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -2343,7 +2427,7 @@ type TxnCondition struct {
 
 func (x *TxnCondition) Reset() {
 	*x = TxnCondition{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	mi := &file_nomad_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2355,7 +2439,7 @@ func (x *TxnCondition) String() string {
 func (*TxnCondition) ProtoMessage() {}
 
 func (x *TxnCondition) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	mi := &file_nomad_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2368,7 +2452,7 @@ func (x *TxnCondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnCondition.ProtoReflect.Descriptor instead.
 func (*TxnCondition) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TxnCondition) GetKey() []byte {
@@ -2399,7 +2483,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	mi := &file_nomad_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2411,7 +2495,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	mi := &file_nomad_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2424,7 +2508,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Read) GetWhat() isRead_What {
@@ -2478,6 +2562,8 @@ type Operation struct {
 	//	*Operation_Put
 	//	*Operation_Delete
 	//	*Operation_Incr
+	//	*Operation_Add
+	//	*Operation_PutKeepingTtl
 	Kind          isOperation_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2485,7 +2571,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	mi := &file_nomad_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2497,7 +2583,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	mi := &file_nomad_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2510,7 +2596,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Operation) GetKey() []byte {
@@ -2563,6 +2649,24 @@ func (x *Operation) GetIncr() *IncrOperation {
 	return nil
 }
 
+func (x *Operation) GetAdd() *AddOperation {
+	if x != nil {
+		if x, ok := x.Kind.(*Operation_Add); ok {
+			return x.Add
+		}
+	}
+	return nil
+}
+
+func (x *Operation) GetPutKeepingTtl() *PutOperation {
+	if x != nil {
+		if x, ok := x.Kind.(*Operation_PutKeepingTtl); ok {
+			return x.PutKeepingTtl
+		}
+	}
+	return nil
+}
+
 type isOperation_Kind interface {
 	isOperation_Kind()
 }
@@ -2583,6 +2687,16 @@ type Operation_Incr struct {
 	Incr *IncrOperation `protobuf:"bytes,5,opt,name=incr,proto3,oneof"`
 }
 
+type Operation_Add struct {
+	Add *AddOperation `protobuf:"bytes,6,opt,name=add,proto3,oneof"`
+}
+
+type Operation_PutKeepingTtl struct {
+	// Like `put`, but an existing value passes on its expiry time, even if that is "never". `ttl_ms` applies only to a
+	// new key. Requires cluster version 6.
+	PutKeepingTtl *PutOperation `protobuf:"bytes,7,opt,name=put_keeping_ttl,json=putKeepingTtl,proto3,oneof"`
+}
+
 func (*Operation_Get) isOperation_Kind() {}
 
 func (*Operation_Put) isOperation_Kind() {}
@@ -2590,6 +2704,10 @@ func (*Operation_Put) isOperation_Kind() {}
 func (*Operation_Delete) isOperation_Kind() {}
 
 func (*Operation_Incr) isOperation_Kind() {}
+
+func (*Operation_Add) isOperation_Kind() {}
+
+func (*Operation_PutKeepingTtl) isOperation_Kind() {}
 
 type GetOperation struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2599,7 +2717,7 @@ type GetOperation struct {
 
 func (x *GetOperation) Reset() {
 	*x = GetOperation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[32]
+	mi := &file_nomad_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2611,7 +2729,7 @@ func (x *GetOperation) String() string {
 func (*GetOperation) ProtoMessage() {}
 
 func (x *GetOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[32]
+	mi := &file_nomad_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2624,7 +2742,7 @@ func (x *GetOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperation.ProtoReflect.Descriptor instead.
 func (*GetOperation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 type PutOperation struct {
@@ -2637,7 +2755,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[33]
+	mi := &file_nomad_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +2767,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[33]
+	mi := &file_nomad_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +2780,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PutOperation) GetValue() []byte {
@@ -2687,7 +2805,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[34]
+	mi := &file_nomad_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2699,7 +2817,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[34]
+	mi := &file_nomad_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2712,7 +2830,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 type IncrOperation struct {
@@ -2726,7 +2844,7 @@ type IncrOperation struct {
 
 func (x *IncrOperation) Reset() {
 	*x = IncrOperation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[35]
+	mi := &file_nomad_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2738,7 +2856,7 @@ func (x *IncrOperation) String() string {
 func (*IncrOperation) ProtoMessage() {}
 
 func (x *IncrOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[35]
+	mi := &file_nomad_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2751,7 +2869,7 @@ func (x *IncrOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrOperation.ProtoReflect.Descriptor instead.
 func (*IncrOperation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{35}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *IncrOperation) GetBy() int64 {
@@ -2764,6 +2882,80 @@ func (x *IncrOperation) GetBy() int64 {
 func (x *IncrOperation) GetTtlMs() uint64 {
 	if x != nil {
 		return x.TtlMs
+	}
+	return 0
+}
+
+// An increment with bounds, which require cluster version 6. If the sum would be outside them, the whole call changes
+// nothing, and fails with `bound_exceeded`. It is a separate message, so that an older node refuses it instead of
+// ignoring the bounds.
+type AddOperation struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	By    int64                  `protobuf:"zigzag64,1,opt,name=by,proto3" json:"by,omitempty"`
+	// As in `IncrRequest`.
+	TtlMs uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// The lowest sum that is allowed.
+	Min *int64 `protobuf:"zigzag64,3,opt,name=min,proto3,oneof" json:"min,omitempty"`
+	// The highest sum that is allowed.
+	Max           *int64 `protobuf:"zigzag64,4,opt,name=max,proto3,oneof" json:"max,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddOperation) Reset() {
+	*x = AddOperation{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddOperation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddOperation) ProtoMessage() {}
+
+func (x *AddOperation) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddOperation.ProtoReflect.Descriptor instead.
+func (*AddOperation) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *AddOperation) GetBy() int64 {
+	if x != nil {
+		return x.By
+	}
+	return 0
+}
+
+func (x *AddOperation) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *AddOperation) GetMin() int64 {
+	if x != nil && x.Min != nil {
+		return *x.Min
+	}
+	return 0
+}
+
+func (x *AddOperation) GetMax() int64 {
+	if x != nil && x.Max != nil {
+		return *x.Max
 	}
 	return 0
 }
@@ -2784,7 +2976,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[36]
+	mi := &file_nomad_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2796,7 +2988,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[36]
+	mi := &file_nomad_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2809,7 +3001,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{36}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TxnResponse) GetDone() bool {
@@ -2854,7 +3046,7 @@ type OperationResult struct {
 
 func (x *OperationResult) Reset() {
 	*x = OperationResult{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[37]
+	mi := &file_nomad_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2866,7 +3058,7 @@ func (x *OperationResult) String() string {
 func (*OperationResult) ProtoMessage() {}
 
 func (x *OperationResult) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[37]
+	mi := &file_nomad_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2879,7 +3071,7 @@ func (x *OperationResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperationResult.ProtoReflect.Descriptor instead.
 func (*OperationResult) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{37}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *OperationResult) GetRow() *Row {
@@ -2913,15 +3105,25 @@ type SnapshotRequest struct {
 	// Extends the partial snapshot at this timestamp to `reading`. If the response is `partial`, the transaction continues
 	// at its timestamp, at which `earlier` is unchanged. Otherwise the transaction must restart.
 	Extend uint64 `protobuf:"varint,3,opt,name=extend,proto3" json:"extend,omitempty"`
-	// With `extend`: the `reading` of all earlier requests for this snapshot.
-	Earlier       []*KeyRange `protobuf:"bytes,4,rep,name=earlier,proto3" json:"earlier,omitempty"`
+	// With `extend`: the `reading` of all earlier requests for this snapshot. It matters only if the timestamp must
+	// advance, so a client can omit it at first, and repeat the request with it if the response has another timestamp.
+	Earlier []*KeyRange `protobuf:"bytes,4,rep,name=earlier,proto3" json:"earlier,omitempty"`
+	// Waits for a *turn* first, during which other writes of the keys that the previous run has read wait. A turn only
+	// prevents conflicts, and lasts less than 2 s. The ticket comes from a conflict, or from a response that was `queued`.
+	Ticket []byte `protobuf:"bytes,5,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	// A random number that identifies the client. Set it with `ticket`. Without a ticket, set it for a function that has
+	// conflicted before: it then waits for a turn if its first key is contended.
+	Client uint64 `protobuf:"fixed64,6,opt,name=client,proto3" json:"client,omitempty"`
+	// With `extend`: how many rows the transaction reads of each range of `reading`, and then of `earlier`. A negative
+	// number counts from the end of its range. 0, or no number, means all rows.
+	Limits        []int64 `protobuf:"zigzag64,10,rep,packed,name=limits,proto3" json:"limits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[38]
+	mi := &file_nomad_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2933,7 +3135,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[38]
+	mi := &file_nomad_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2946,7 +3148,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SnapshotRequest) GetRanges() []*KeyRange {
@@ -2977,18 +3179,43 @@ func (x *SnapshotRequest) GetEarlier() []*KeyRange {
 	return nil
 }
 
+func (x *SnapshotRequest) GetTicket() []byte {
+	if x != nil {
+		return x.Ticket
+	}
+	return nil
+}
+
+func (x *SnapshotRequest) GetClient() uint64 {
+	if x != nil {
+		return x.Client
+	}
+	return 0
+}
+
+func (x *SnapshotRequest) GetLimits() []int64 {
+	if x != nil {
+		return x.Limits
+	}
+	return nil
+}
+
 type SnapshotResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    uint64                 `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
 	// The timestamp is fresh only for `reading` and `earlier`. Extend the snapshot before reading other keys.
-	Partial       bool `protobuf:"varint,2,opt,name=partial,proto3" json:"partial,omitempty"`
+	Partial bool `protobuf:"varint,2,opt,name=partial,proto3" json:"partial,omitempty"`
+	// Not empty if the run has a turn, or is queued for one.
+	Ticket []byte `protobuf:"bytes,3,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	// The turn has not come yet, and `at` is 0. Repeat the request with `ticket` at once; it keeps its place.
+	Queued        bool `protobuf:"varint,4,opt,name=queued,proto3" json:"queued,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[39]
+	mi := &file_nomad_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3000,7 +3227,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[39]
+	mi := &file_nomad_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3013,7 +3240,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{39}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SnapshotResponse) GetAt() uint64 {
@@ -3026,6 +3253,20 @@ func (x *SnapshotResponse) GetAt() uint64 {
 func (x *SnapshotResponse) GetPartial() bool {
 	if x != nil {
 		return x.Partial
+	}
+	return false
+}
+
+func (x *SnapshotResponse) GetTicket() []byte {
+	if x != nil {
+		return x.Ticket
+	}
+	return nil
+}
+
+func (x *SnapshotResponse) GetQueued() bool {
+	if x != nil {
+		return x.Queued
 	}
 	return false
 }
@@ -3047,7 +3288,7 @@ type RangeRequest struct {
 
 func (x *RangeRequest) Reset() {
 	*x = RangeRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[40]
+	mi := &file_nomad_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3059,7 +3300,7 @@ func (x *RangeRequest) String() string {
 func (*RangeRequest) ProtoMessage() {}
 
 func (x *RangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[40]
+	mi := &file_nomad_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3072,7 +3313,7 @@ func (x *RangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRequest.ProtoReflect.Descriptor instead.
 func (*RangeRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{40}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RangeRequest) GetRange() *KeyRange {
@@ -3126,7 +3367,7 @@ type RangeResponse struct {
 
 func (x *RangeResponse) Reset() {
 	*x = RangeResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[41]
+	mi := &file_nomad_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3138,7 +3379,7 @@ func (x *RangeResponse) String() string {
 func (*RangeResponse) ProtoMessage() {}
 
 func (x *RangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[41]
+	mi := &file_nomad_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3151,7 +3392,7 @@ func (x *RangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeResponse.ProtoReflect.Descriptor instead.
 func (*RangeResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{41}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RangeResponse) GetRows() []*Row {
@@ -3196,7 +3437,7 @@ type QueryRequest struct {
 
 func (x *QueryRequest) Reset() {
 	*x = QueryRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[42]
+	mi := &file_nomad_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3208,7 +3449,7 @@ func (x *QueryRequest) String() string {
 func (*QueryRequest) ProtoMessage() {}
 
 func (x *QueryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[42]
+	mi := &file_nomad_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3221,7 +3462,7 @@ func (x *QueryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryRequest.ProtoReflect.Descriptor instead.
 func (*QueryRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{42}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *QueryRequest) GetQuery() string {
@@ -3281,7 +3522,7 @@ type QueryWarning struct {
 
 func (x *QueryWarning) Reset() {
 	*x = QueryWarning{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[43]
+	mi := &file_nomad_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3293,7 +3534,7 @@ func (x *QueryWarning) String() string {
 func (*QueryWarning) ProtoMessage() {}
 
 func (x *QueryWarning) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[43]
+	mi := &file_nomad_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3306,7 +3547,7 @@ func (x *QueryWarning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryWarning.ProtoReflect.Descriptor instead.
 func (*QueryWarning) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{43}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *QueryWarning) GetKind() string {
@@ -3354,7 +3595,7 @@ type QueryResponse struct {
 
 func (x *QueryResponse) Reset() {
 	*x = QueryResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[44]
+	mi := &file_nomad_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3366,7 +3607,7 @@ func (x *QueryResponse) String() string {
 func (*QueryResponse) ProtoMessage() {}
 
 func (x *QueryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[44]
+	mi := &file_nomad_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3379,7 +3620,7 @@ func (x *QueryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryResponse.ProtoReflect.Descriptor instead.
 func (*QueryResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{44}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *QueryResponse) GetColumns() []string {
@@ -3444,7 +3685,7 @@ type GraphVertex struct {
 
 func (x *GraphVertex) Reset() {
 	*x = GraphVertex{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[45]
+	mi := &file_nomad_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3456,7 +3697,7 @@ func (x *GraphVertex) String() string {
 func (*GraphVertex) ProtoMessage() {}
 
 func (x *GraphVertex) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[45]
+	mi := &file_nomad_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3469,7 +3710,7 @@ func (x *GraphVertex) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphVertex.ProtoReflect.Descriptor instead.
 func (*GraphVertex) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{45}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GraphVertex) GetId() string {
@@ -3509,7 +3750,7 @@ type GraphEdgeId struct {
 
 func (x *GraphEdgeId) Reset() {
 	*x = GraphEdgeId{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[46]
+	mi := &file_nomad_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3521,7 +3762,7 @@ func (x *GraphEdgeId) String() string {
 func (*GraphEdgeId) ProtoMessage() {}
 
 func (x *GraphEdgeId) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[46]
+	mi := &file_nomad_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3534,7 +3775,7 @@ func (x *GraphEdgeId) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphEdgeId.ProtoReflect.Descriptor instead.
 func (*GraphEdgeId) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{46}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GraphEdgeId) GetSource() string {
@@ -3578,7 +3819,7 @@ type GraphEdge struct {
 
 func (x *GraphEdge) Reset() {
 	*x = GraphEdge{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[47]
+	mi := &file_nomad_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3590,7 +3831,7 @@ func (x *GraphEdge) String() string {
 func (*GraphEdge) ProtoMessage() {}
 
 func (x *GraphEdge) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[47]
+	mi := &file_nomad_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3603,7 +3844,7 @@ func (x *GraphEdge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphEdge.ProtoReflect.Descriptor instead.
 func (*GraphEdge) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{47}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GraphEdge) GetId() *GraphEdgeId {
@@ -3645,7 +3886,7 @@ type GraphWriteRequest struct {
 
 func (x *GraphWriteRequest) Reset() {
 	*x = GraphWriteRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[48]
+	mi := &file_nomad_v1_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3657,7 +3898,7 @@ func (x *GraphWriteRequest) String() string {
 func (*GraphWriteRequest) ProtoMessage() {}
 
 func (x *GraphWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[48]
+	mi := &file_nomad_v1_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3670,7 +3911,7 @@ func (x *GraphWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphWriteRequest.ProtoReflect.Descriptor instead.
 func (*GraphWriteRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{48}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GraphWriteRequest) GetGraph() string {
@@ -3766,7 +4007,7 @@ type GraphWriteResponse struct {
 
 func (x *GraphWriteResponse) Reset() {
 	*x = GraphWriteResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[49]
+	mi := &file_nomad_v1_kv_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3778,7 +4019,7 @@ func (x *GraphWriteResponse) String() string {
 func (*GraphWriteResponse) ProtoMessage() {}
 
 func (x *GraphWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[49]
+	mi := &file_nomad_v1_kv_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3791,7 +4032,7 @@ func (x *GraphWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphWriteResponse.ProtoReflect.Descriptor instead.
 func (*GraphWriteResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{49}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *GraphWriteResponse) GetDeleted() bool {
@@ -3816,14 +4057,16 @@ type ChangesRequest struct {
 	// Streams the changes after this timestamp. 0 means from now on.
 	After uint64 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`
 	// Ends the stream once it has delivered all changes that were acknowledged before the call.
-	Once          bool `protobuf:"varint,3,opt,name=once,proto3" json:"once,omitempty"`
+	Once bool `protobuf:"varint,3,opt,name=once,proto3" json:"once,omitempty"`
+	// Sets `Change.previous`. A node without the feature `previous_values` leaves it absent.
+	Previous      bool `protobuf:"varint,4,opt,name=previous,proto3" json:"previous,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[50]
+	mi := &file_nomad_v1_kv_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3835,7 +4078,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[50]
+	mi := &file_nomad_v1_kv_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3848,7 +4091,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{50}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ChangesRequest) GetRange() *KeyRange {
@@ -3872,6 +4115,13 @@ func (x *ChangesRequest) GetOnce() bool {
 	return false
 }
 
+func (x *ChangesRequest) GetPrevious() bool {
+	if x != nil {
+		return x.Previous
+	}
+	return false
+}
+
 // The changes of one write or transaction, or a progress report if `changes` is empty. The stream starts with a
 // progress report, and sends one at least every 15 s. To resume a broken stream, pass the last `ts` as `after`.
 type ChangesResponse struct {
@@ -3885,7 +4135,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[51]
+	mi := &file_nomad_v1_kv_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3897,7 +4147,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[51]
+	mi := &file_nomad_v1_kv_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3910,7 +4160,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{51}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ChangesResponse) GetTs() uint64 {
@@ -3934,14 +4184,16 @@ type Change struct {
 	// For `CHANGE_KIND_PUT`: the new value.
 	Value []byte `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
 	// For `CHANGE_KIND_PUT`: when the key expires, in milliseconds since 1970. 0 means never.
-	ExpiresAtMs   uint64 `protobuf:"varint,4,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
+	ExpiresAtMs uint64 `protobuf:"varint,4,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
+	// Present exactly if the request asked for it.
+	Previous      *PreviousValue `protobuf:"bytes,5,opt,name=previous,proto3" json:"previous,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[52]
+	mi := &file_nomad_v1_kv_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3953,7 +4205,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[52]
+	mi := &file_nomad_v1_kv_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3966,7 +4218,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{52}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Change) GetKey() []byte {
@@ -3997,6 +4249,527 @@ func (x *Change) GetExpiresAtMs() uint64 {
 	return 0
 }
 
+func (x *Change) GetPrevious() *PreviousValue {
+	if x != nil {
+		return x.Previous
+	}
+	return nil
+}
+
+// What a key held directly before a change.
+type PreviousValue struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Absent if the key did not exist, or held a collection.
+	Value         []byte `protobuf:"bytes,1,opt,name=value,proto3,oneof" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreviousValue) Reset() {
+	*x = PreviousValue{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreviousValue) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreviousValue) ProtoMessage() {}
+
+func (x *PreviousValue) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreviousValue.ProtoReflect.Descriptor instead.
+func (*PreviousValue) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *PreviousValue) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+// The feed has the changes from now on. The user must be allowed to read the prefix, and becomes the feed's owner. If
+// a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `conflict`.
+type CreateFeedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 64 of the characters a-z, 0-9, `_`, `.` and `-`.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Empty selects all keys. It must not have memory keys.
+	Prefix []byte `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// How long a change waits for the consumer before the feed breaks: from a minute to 30 days. 0 means a day.
+	KeepMs        uint64 `protobuf:"varint,3,opt,name=keep_ms,json=keepMs,proto3" json:"keep_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateFeedRequest) Reset() {
+	*x = CreateFeedRequest{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateFeedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateFeedRequest) ProtoMessage() {}
+
+func (x *CreateFeedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateFeedRequest.ProtoReflect.Descriptor instead.
+func (*CreateFeedRequest) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *CreateFeedRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CreateFeedRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *CreateFeedRequest) GetKeepMs() uint64 {
+	if x != nil {
+		return x.KeepMs
+	}
+	return 0
+}
+
+// `position`, `lag_ms` and `held_bytes` are updated every 10 s.
+type Feed struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Name   string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Prefix []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	KeepMs uint64                 `protobuf:"varint,3,opt,name=keep_ms,json=keepMs,proto3" json:"keep_ms,omitempty"`
+	// The user who may consume the feed. Empty if there is none.
+	Owner string `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
+	// `ready`, `paused` while the owner lacks the permission, or `broken`.
+	State string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
+	// All changes up to this timestamp have been consumed.
+	Position uint64 `protobuf:"varint,6,opt,name=position,proto3" json:"position,omitempty"`
+	// The age of the position.
+	LagMs uint64 `protobuf:"varint,7,opt,name=lag_ms,json=lagMs,proto3" json:"lag_ms,omitempty"`
+	// The size of the history that is kept only for this feed.
+	HeldBytes uint64 `protobuf:"varint,8,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
+	// Why the feed is paused or broken.
+	Error         string `protobuf:"bytes,9,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Feed) Reset() {
+	*x = Feed{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Feed) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Feed) ProtoMessage() {}
+
+func (x *Feed) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Feed.ProtoReflect.Descriptor instead.
+func (*Feed) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *Feed) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Feed) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *Feed) GetKeepMs() uint64 {
+	if x != nil {
+		return x.KeepMs
+	}
+	return 0
+}
+
+func (x *Feed) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
+}
+
+func (x *Feed) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *Feed) GetPosition() uint64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *Feed) GetLagMs() uint64 {
+	if x != nil {
+		return x.LagMs
+	}
+	return 0
+}
+
+func (x *Feed) GetHeldBytes() uint64 {
+	if x != nil {
+		return x.HeldBytes
+	}
+	return 0
+}
+
+func (x *Feed) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+type ListFeedsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListFeedsRequest) Reset() {
+	*x = ListFeedsRequest{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListFeedsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListFeedsRequest) ProtoMessage() {}
+
+func (x *ListFeedsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListFeedsRequest.ProtoReflect.Descriptor instead.
+func (*ListFeedsRequest) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{58}
+}
+
+type ListFeedsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Feeds         []*Feed                `protobuf:"bytes,1,rep,name=feeds,proto3" json:"feeds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListFeedsResponse) Reset() {
+	*x = ListFeedsResponse{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListFeedsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListFeedsResponse) ProtoMessage() {}
+
+func (x *ListFeedsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListFeedsResponse.ProtoReflect.Descriptor instead.
+func (*ListFeedsResponse) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *ListFeedsResponse) GetFeeds() []*Feed {
+	if x != nil {
+		return x.Feeds
+	}
+	return nil
+}
+
+type DeleteFeedRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteFeedRequest) Reset() {
+	*x = DeleteFeedRequest{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteFeedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteFeedRequest) ProtoMessage() {}
+
+func (x *DeleteFeedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteFeedRequest.ProtoReflect.Descriptor instead.
+func (*DeleteFeedRequest) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *DeleteFeedRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type DeleteFeedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Existed       bool                   `protobuf:"varint,1,opt,name=existed,proto3" json:"existed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteFeedResponse) Reset() {
+	*x = DeleteFeedResponse{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteFeedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteFeedResponse) ProtoMessage() {}
+
+func (x *DeleteFeedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteFeedResponse.ProtoReflect.Descriptor instead.
+func (*DeleteFeedResponse) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *DeleteFeedResponse) GetExisted() bool {
+	if x != nil {
+		return x.Existed
+	}
+	return false
+}
+
+// The user must own the feed, or have the permission `config`. A feed that cannot deliver every change fails with the
+// reason `feed_broken`. To resume a broken stream, repeat the request.
+type FollowFeedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// As in `ChangesRequest`.
+	Previous bool `protobuf:"varint,2,opt,name=previous,proto3" json:"previous,omitempty"`
+	// As in `ChangesRequest`.
+	Once          bool `protobuf:"varint,3,opt,name=once,proto3" json:"once,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FollowFeedRequest) Reset() {
+	*x = FollowFeedRequest{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[62]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FollowFeedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FollowFeedRequest) ProtoMessage() {}
+
+func (x *FollowFeedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[62]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FollowFeedRequest.ProtoReflect.Descriptor instead.
+func (*FollowFeedRequest) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{62}
+}
+
+func (x *FollowFeedRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FollowFeedRequest) GetPrevious() bool {
+	if x != nil {
+		return x.Previous
+	}
+	return false
+}
+
+func (x *FollowFeedRequest) GetOnce() bool {
+	if x != nil {
+		return x.Once
+	}
+	return false
+}
+
+// Whole writes and transactions, in timestamp order. The stream starts with an empty batch, which has no cursor, and
+// sends one at least every 15 s. Pass the cursor of each other batch, in order, as `TxnRequest.advance`.
+type FeedBatch struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// None of them is a progress report.
+	Sets []*ChangesResponse `protobuf:"bytes,1,rep,name=sets,proto3" json:"sets,omitempty"`
+	// Opaque.
+	Cursor        string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FeedBatch) Reset() {
+	*x = FeedBatch{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[63]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FeedBatch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FeedBatch) ProtoMessage() {}
+
+func (x *FeedBatch) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[63]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FeedBatch.ProtoReflect.Descriptor instead.
+func (*FeedBatch) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{63}
+}
+
+func (x *FeedBatch) GetSets() []*ChangesResponse {
+	if x != nil {
+		return x.Sets
+	}
+	return nil
+}
+
+func (x *FeedBatch) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
 type GatewaysRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -4005,7 +4778,7 @@ type GatewaysRequest struct {
 
 func (x *GatewaysRequest) Reset() {
 	*x = GatewaysRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[53]
+	mi := &file_nomad_v1_kv_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4017,7 +4790,7 @@ func (x *GatewaysRequest) String() string {
 func (*GatewaysRequest) ProtoMessage() {}
 
 func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[53]
+	mi := &file_nomad_v1_kv_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4030,7 +4803,7 @@ func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysRequest.ProtoReflect.Descriptor instead.
 func (*GatewaysRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{53}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{64}
 }
 
 type GatewaysResponse struct {
@@ -4039,8 +4812,8 @@ type GatewaysResponse struct {
 	Gateways  []*Gateway             `protobuf:"bytes,2,rep,name=gateways,proto3" json:"gateways,omitempty"`
 	// The highest timestamp that the node has seen. See `WriteId.first_seen`.
 	Seen uint64 `protobuf:"varint,3,opt,name=seen,proto3" json:"seen,omitempty"`
-	// What the responding node supports. Every node of release 0.5.0 or later has all features in the table, so a client
-	// need not check them. Ignore names that you do not know.
+	// What the responding node supports. A feature without a release in the table is in every node since 0.5.0, so a
+	// client need not check it. Ignore names that you do not know.
 	//
 	// | feature | meaning |
 	// |---|---|
@@ -4048,6 +4821,9 @@ type GatewaysResponse struct {
 	// | `allow_accepted`, `skip_renewal` | the node obeys the fields of that name |
 	// | `incr_ttl` | the node obeys the `ttl_ms` of an increment |
 	// | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
+	//
+	// Release 0.6.0 adds `feeds` and `previous_values`.
+	// | `add` | since 0.6.0: the node has that method, the operations `add` and `put_keeping_ttl`, and `limits` |
 	Features      []string `protobuf:"bytes,4,rep,name=features,proto3" json:"features,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4055,7 +4831,7 @@ type GatewaysResponse struct {
 
 func (x *GatewaysResponse) Reset() {
 	*x = GatewaysResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[54]
+	mi := &file_nomad_v1_kv_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4067,7 +4843,7 @@ func (x *GatewaysResponse) String() string {
 func (*GatewaysResponse) ProtoMessage() {}
 
 func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[54]
+	mi := &file_nomad_v1_kv_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4080,7 +4856,7 @@ func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysResponse.ProtoReflect.Descriptor instead.
 func (*GatewaysResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{54}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *GatewaysResponse) GetClusterId() string {
@@ -4124,7 +4900,7 @@ type Gateway struct {
 
 func (x *Gateway) Reset() {
 	*x = Gateway{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[55]
+	mi := &file_nomad_v1_kv_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4136,7 +4912,7 @@ func (x *Gateway) String() string {
 func (*Gateway) ProtoMessage() {}
 
 func (x *Gateway) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[55]
+	mi := &file_nomad_v1_kv_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4149,7 +4925,7 @@ func (x *Gateway) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gateway.ProtoReflect.Descriptor instead.
 func (*Gateway) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{55}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Gateway) GetNode() string {
@@ -4247,7 +5023,12 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x02by\x18\x02 \x01(\x12R\x02by\x12!\n" +
 	"\x02id\x18\x03 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\x12%\n" +
 	"\x0eallow_accepted\x18\x04 \x01(\bR\rallowAccepted\x12\x15\n" +
-	"\x06ttl_ms\x18\x05 \x01(\x04R\x05ttlMs\"^\n" +
+	"\x06ttl_ms\x18\x05 \x01(\x04R\x05ttlMs\"k\n" +
+	"\n" +
+	"AddRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12(\n" +
+	"\x03add\x18\x02 \x01(\v2\x16.nomad.v1.AddOperationR\x03add\x12!\n" +
+	"\x02id\x18\x03 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\"^\n" +
 	"\fIncrResponse\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\x12R\x05value\x12\x0e\n" +
 	"\x02ts\x18\x02 \x01(\x04R\x02ts\x12(\n" +
@@ -4307,7 +5088,7 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x14DeletePrefixResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12)\n" +
-	"\x10skipped_prefixes\x18\x03 \x03(\fR\x0fskippedPrefixes\"\xf9\x01\n" +
+	"\x10skipped_prefixes\x18\x03 \x03(\fR\x0fskippedPrefixes\"\xab\x02\n" +
 	"\n" +
 	"TxnRequest\x126\n" +
 	"\n" +
@@ -4317,20 +5098,24 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\totherwise\x18\x03 \x03(\v2\x13.nomad.v1.OperationR\totherwise\x12\x0e\n" +
 	"\x02at\x18\x04 \x01(\x04R\x02at\x12$\n" +
 	"\x05reads\x18\x05 \x03(\v2\x0e.nomad.v1.ReadR\x05reads\x12!\n" +
-	"\x02id\x18\x06 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\"S\n" +
+	"\x02id\x18\x06 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\x12\x18\n" +
+	"\aadvance\x18\x14 \x01(\tR\aadvance\x12\x16\n" +
+	"\x06ticket\x18\x1e \x01(\fR\x06ticket\"S\n" +
 	"\fTxnCondition\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x121\n" +
 	"\tcondition\x18\x02 \x01(\v2\x13.nomad.v1.ConditionR\tcondition\"N\n" +
 	"\x04Read\x12\x12\n" +
 	"\x03key\x18\x01 \x01(\fH\x00R\x03key\x12*\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.nomad.v1.KeyRangeH\x00R\x05rangeB\x06\n" +
-	"\x04what\"\xe1\x01\n" +
+	"\x04what\"\xcf\x02\n" +
 	"\tOperation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12*\n" +
 	"\x03get\x18\x02 \x01(\v2\x16.nomad.v1.GetOperationH\x00R\x03get\x12*\n" +
 	"\x03put\x18\x03 \x01(\v2\x16.nomad.v1.PutOperationH\x00R\x03put\x123\n" +
 	"\x06delete\x18\x04 \x01(\v2\x19.nomad.v1.DeleteOperationH\x00R\x06delete\x12-\n" +
-	"\x04incr\x18\x05 \x01(\v2\x17.nomad.v1.IncrOperationH\x00R\x04incrB\x06\n" +
+	"\x04incr\x18\x05 \x01(\v2\x17.nomad.v1.IncrOperationH\x00R\x04incr\x12*\n" +
+	"\x03add\x18\x06 \x01(\v2\x16.nomad.v1.AddOperationH\x00R\x03add\x12@\n" +
+	"\x0fput_keeping_ttl\x18\a \x01(\v2\x16.nomad.v1.PutOperationH\x00R\rputKeepingTtlB\x06\n" +
 	"\x04kind\"\x0e\n" +
 	"\fGetOperation\";\n" +
 	"\fPutOperation\x12\x14\n" +
@@ -4339,7 +5124,14 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x0fDeleteOperation\"6\n" +
 	"\rIncrOperation\x12\x0e\n" +
 	"\x02by\x18\x01 \x01(\x12R\x02by\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\x8f\x01\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"s\n" +
+	"\fAddOperation\x12\x0e\n" +
+	"\x02by\x18\x01 \x01(\x12R\x02by\x12\x15\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x15\n" +
+	"\x03min\x18\x03 \x01(\x12H\x00R\x03min\x88\x01\x01\x12\x15\n" +
+	"\x03max\x18\x04 \x01(\x12H\x01R\x03max\x88\x01\x01B\x06\n" +
+	"\x04_minB\x06\n" +
+	"\x04_max\"\x8f\x01\n" +
 	"\vTxnResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x0e\n" +
 	"\x02ts\x18\x02 \x01(\x04R\x02ts\x123\n" +
@@ -4348,15 +5140,21 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x0fOperationResult\x12\x1f\n" +
 	"\x03row\x18\x01 \x01(\v2\r.nomad.v1.RowR\x03row\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\x12\x14\n" +
-	"\x05value\x18\x03 \x01(\x12R\x05value\"\xb1\x01\n" +
+	"\x05value\x18\x03 \x01(\x12R\x05value\"\xf9\x01\n" +
 	"\x0fSnapshotRequest\x12*\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x12.nomad.v1.KeyRangeR\x06ranges\x12,\n" +
 	"\areading\x18\x02 \x03(\v2\x12.nomad.v1.KeyRangeR\areading\x12\x16\n" +
 	"\x06extend\x18\x03 \x01(\x04R\x06extend\x12,\n" +
-	"\aearlier\x18\x04 \x03(\v2\x12.nomad.v1.KeyRangeR\aearlier\"<\n" +
+	"\aearlier\x18\x04 \x03(\v2\x12.nomad.v1.KeyRangeR\aearlier\x12\x16\n" +
+	"\x06ticket\x18\x05 \x01(\fR\x06ticket\x12\x16\n" +
+	"\x06client\x18\x06 \x01(\x06R\x06client\x12\x16\n" +
+	"\x06limits\x18\n" +
+	" \x03(\x12R\x06limits\"l\n" +
 	"\x10SnapshotResponse\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x04R\x02at\x12\x18\n" +
-	"\apartial\x18\x02 \x01(\bR\apartial\"\x95\x01\n" +
+	"\apartial\x18\x02 \x01(\bR\apartial\x12\x16\n" +
+	"\x06ticket\x18\x03 \x01(\fR\x06ticket\x12\x16\n" +
+	"\x06queued\x18\x04 \x01(\bR\x06queued\"\x95\x01\n" +
 	"\fRangeRequest\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.nomad.v1.KeyRangeR\x05range\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x04R\x05limit\x12\x18\n" +
@@ -4411,19 +5209,53 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x06change\"H\n" +
 	"\x12GraphWriteResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\bR\adeleted\x12\x18\n" +
-	"\apending\x18\x02 \x01(\bR\apending\"d\n" +
+	"\apending\x18\x02 \x01(\bR\apending\"\x80\x01\n" +
 	"\x0eChangesRequest\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.nomad.v1.KeyRangeR\x05range\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x12\n" +
-	"\x04once\x18\x03 \x01(\bR\x04once\"M\n" +
+	"\x04once\x18\x03 \x01(\bR\x04once\x12\x1a\n" +
+	"\bprevious\x18\x04 \x01(\bR\bprevious\"M\n" +
 	"\x0fChangesResponse\x12\x0e\n" +
 	"\x02ts\x18\x01 \x01(\x04R\x02ts\x12*\n" +
-	"\achanges\x18\x02 \x03(\v2\x10.nomad.v1.ChangeR\achanges\"~\n" +
+	"\achanges\x18\x02 \x03(\v2\x10.nomad.v1.ChangeR\achanges\"\xb3\x01\n" +
 	"\x06Change\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12(\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x14.nomad.v1.ChangeKindR\x04kind\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\x12\"\n" +
-	"\rexpires_at_ms\x18\x04 \x01(\x04R\vexpiresAtMs\"\x11\n" +
+	"\rexpires_at_ms\x18\x04 \x01(\x04R\vexpiresAtMs\x123\n" +
+	"\bprevious\x18\x05 \x01(\v2\x17.nomad.v1.PreviousValueR\bprevious\"4\n" +
+	"\rPreviousValue\x12\x19\n" +
+	"\x05value\x18\x01 \x01(\fH\x00R\x05value\x88\x01\x01B\b\n" +
+	"\x06_value\"X\n" +
+	"\x11CreateFeedRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x17\n" +
+	"\akeep_ms\x18\x03 \x01(\x04R\x06keepMs\"\xdf\x01\n" +
+	"\x04Feed\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x17\n" +
+	"\akeep_ms\x18\x03 \x01(\x04R\x06keepMs\x12\x14\n" +
+	"\x05owner\x18\x04 \x01(\tR\x05owner\x12\x14\n" +
+	"\x05state\x18\x05 \x01(\tR\x05state\x12\x1a\n" +
+	"\bposition\x18\x06 \x01(\x04R\bposition\x12\x15\n" +
+	"\x06lag_ms\x18\a \x01(\x04R\x05lagMs\x12\x1d\n" +
+	"\n" +
+	"held_bytes\x18\b \x01(\x04R\theldBytes\x12\x14\n" +
+	"\x05error\x18\t \x01(\tR\x05error\"\x12\n" +
+	"\x10ListFeedsRequest\"9\n" +
+	"\x11ListFeedsResponse\x12$\n" +
+	"\x05feeds\x18\x01 \x03(\v2\x0e.nomad.v1.FeedR\x05feeds\"'\n" +
+	"\x11DeleteFeedRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\".\n" +
+	"\x12DeleteFeedResponse\x12\x18\n" +
+	"\aexisted\x18\x01 \x01(\bR\aexisted\"W\n" +
+	"\x11FollowFeedRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\bprevious\x18\x02 \x01(\bR\bprevious\x12\x12\n" +
+	"\x04once\x18\x03 \x01(\bR\x04once\"R\n" +
+	"\tFeedBatch\x12-\n" +
+	"\x04sets\x18\x01 \x03(\v2\x19.nomad.v1.ChangesResponseR\x04sets\x12\x16\n" +
+	"\x06cursor\x18\x02 \x01(\tR\x06cursor\"\x11\n" +
 	"\x0fGatewaysRequest\"\x90\x01\n" +
 	"\x10GatewaysResponse\x12\x1d\n" +
 	"\n" +
@@ -4451,13 +5283,15 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x0fCHANGE_KIND_PUT\x10\x01\x12\x17\n" +
 	"\x13CHANGE_KIND_DELETED\x10\x02\x12\x17\n" +
 	"\x13CHANGE_KIND_EXPIRED\x10\x03\x12\x1a\n" +
-	"\x16CHANGE_KIND_COLLECTION\x10\x042\xa5\b\n" +
+	"\x16CHANGE_KIND_COLLECTION\x10\x042\xe6\n" +
+	"\n" +
 	"\x02Kv\x122\n" +
 	"\x03Get\x12\x14.nomad.v1.GetRequest\x1a\x15.nomad.v1.GetResponse\x12>\n" +
 	"\aGetMany\x12\x18.nomad.v1.GetManyRequest\x1a\x19.nomad.v1.GetManyResponse\x122\n" +
 	"\x03Put\x12\x14.nomad.v1.PutRequest\x1a\x15.nomad.v1.PutResponse\x12;\n" +
 	"\x06Delete\x12\x17.nomad.v1.DeleteRequest\x1a\x18.nomad.v1.DeleteResponse\x125\n" +
-	"\x04Incr\x12\x15.nomad.v1.IncrRequest\x1a\x16.nomad.v1.IncrResponse\x12;\n" +
+	"\x04Incr\x12\x15.nomad.v1.IncrRequest\x1a\x16.nomad.v1.IncrResponse\x123\n" +
+	"\x03Add\x12\x14.nomad.v1.AddRequest\x1a\x16.nomad.v1.IncrResponse\x12;\n" +
 	"\x06Expire\x12\x17.nomad.v1.ExpireRequest\x1a\x18.nomad.v1.ExpireResponse\x128\n" +
 	"\x05Batch\x12\x16.nomad.v1.BatchRequest\x1a\x17.nomad.v1.BatchResponse\x12F\n" +
 	"\tMultiplex\x12\x1a.nomad.v1.MultiplexRequest\x1a\x1b.nomad.v1.MultiplexResponse0\x01\x128\n" +
@@ -4469,7 +5303,14 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x05Query\x12\x16.nomad.v1.QueryRequest\x1a\x17.nomad.v1.QueryResponse0\x01\x12G\n" +
 	"\n" +
 	"GraphWrite\x12\x1b.nomad.v1.GraphWriteRequest\x1a\x1c.nomad.v1.GraphWriteResponse\x12@\n" +
-	"\aChanges\x12\x18.nomad.v1.ChangesRequest\x1a\x19.nomad.v1.ChangesResponse0\x01\x12A\n" +
+	"\aChanges\x12\x18.nomad.v1.ChangesRequest\x1a\x19.nomad.v1.ChangesResponse0\x01\x129\n" +
+	"\n" +
+	"CreateFeed\x12\x1b.nomad.v1.CreateFeedRequest\x1a\x0e.nomad.v1.Feed\x12D\n" +
+	"\tListFeeds\x12\x1a.nomad.v1.ListFeedsRequest\x1a\x1b.nomad.v1.ListFeedsResponse\x12G\n" +
+	"\n" +
+	"DeleteFeed\x12\x1b.nomad.v1.DeleteFeedRequest\x1a\x1c.nomad.v1.DeleteFeedResponse\x12@\n" +
+	"\n" +
+	"FollowFeed\x12\x1b.nomad.v1.FollowFeedRequest\x1a\x13.nomad.v1.FeedBatch0\x01\x12A\n" +
 	"\bGateways\x12\x19.nomad.v1.GatewaysRequest\x1a\x1a.nomad.v1.GatewaysResponseb\x06proto3"
 
 var (
@@ -4485,7 +5326,7 @@ func file_nomad_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_nomad_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_nomad_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),             // 0: nomad.v1.Consistency
 	(BatchState)(0),              // 1: nomad.v1.BatchState
@@ -4503,50 +5344,61 @@ var file_nomad_v1_kv_proto_goTypes = []any{
 	(*DeleteRequest)(nil),        // 13: nomad.v1.DeleteRequest
 	(*DeleteResponse)(nil),       // 14: nomad.v1.DeleteResponse
 	(*IncrRequest)(nil),          // 15: nomad.v1.IncrRequest
-	(*IncrResponse)(nil),         // 16: nomad.v1.IncrResponse
-	(*ExpireRequest)(nil),        // 17: nomad.v1.ExpireRequest
-	(*ExpireResponse)(nil),       // 18: nomad.v1.ExpireResponse
-	(*BatchRequest)(nil),         // 19: nomad.v1.BatchRequest
-	(*BatchResponse)(nil),        // 20: nomad.v1.BatchResponse
-	(*BatchResult)(nil),          // 21: nomad.v1.BatchResult
-	(*MultiplexRequest)(nil),     // 22: nomad.v1.MultiplexRequest
-	(*SingleCall)(nil),           // 23: nomad.v1.SingleCall
-	(*MultiplexResponse)(nil),    // 24: nomad.v1.MultiplexResponse
-	(*SingleResult)(nil),         // 25: nomad.v1.SingleResult
-	(*LeaderHint)(nil),           // 26: nomad.v1.LeaderHint
-	(*CountRequest)(nil),         // 27: nomad.v1.CountRequest
-	(*CountResponse)(nil),        // 28: nomad.v1.CountResponse
-	(*DeletePrefixRequest)(nil),  // 29: nomad.v1.DeletePrefixRequest
-	(*DeletePrefixResponse)(nil), // 30: nomad.v1.DeletePrefixResponse
-	(*TxnRequest)(nil),           // 31: nomad.v1.TxnRequest
-	(*TxnCondition)(nil),         // 32: nomad.v1.TxnCondition
-	(*Read)(nil),                 // 33: nomad.v1.Read
-	(*Operation)(nil),            // 34: nomad.v1.Operation
-	(*GetOperation)(nil),         // 35: nomad.v1.GetOperation
-	(*PutOperation)(nil),         // 36: nomad.v1.PutOperation
-	(*DeleteOperation)(nil),      // 37: nomad.v1.DeleteOperation
-	(*IncrOperation)(nil),        // 38: nomad.v1.IncrOperation
-	(*TxnResponse)(nil),          // 39: nomad.v1.TxnResponse
-	(*OperationResult)(nil),      // 40: nomad.v1.OperationResult
-	(*SnapshotRequest)(nil),      // 41: nomad.v1.SnapshotRequest
-	(*SnapshotResponse)(nil),     // 42: nomad.v1.SnapshotResponse
-	(*RangeRequest)(nil),         // 43: nomad.v1.RangeRequest
-	(*RangeResponse)(nil),        // 44: nomad.v1.RangeResponse
-	(*QueryRequest)(nil),         // 45: nomad.v1.QueryRequest
-	(*QueryWarning)(nil),         // 46: nomad.v1.QueryWarning
-	(*QueryResponse)(nil),        // 47: nomad.v1.QueryResponse
-	(*GraphVertex)(nil),          // 48: nomad.v1.GraphVertex
-	(*GraphEdgeId)(nil),          // 49: nomad.v1.GraphEdgeId
-	(*GraphEdge)(nil),            // 50: nomad.v1.GraphEdge
-	(*GraphWriteRequest)(nil),    // 51: nomad.v1.GraphWriteRequest
-	(*GraphWriteResponse)(nil),   // 52: nomad.v1.GraphWriteResponse
-	(*ChangesRequest)(nil),       // 53: nomad.v1.ChangesRequest
-	(*ChangesResponse)(nil),      // 54: nomad.v1.ChangesResponse
-	(*Change)(nil),               // 55: nomad.v1.Change
-	(*GatewaysRequest)(nil),      // 56: nomad.v1.GatewaysRequest
-	(*GatewaysResponse)(nil),     // 57: nomad.v1.GatewaysResponse
-	(*Gateway)(nil),              // 58: nomad.v1.Gateway
-	(*Error)(nil),                // 59: nomad.v1.Error
+	(*AddRequest)(nil),           // 16: nomad.v1.AddRequest
+	(*IncrResponse)(nil),         // 17: nomad.v1.IncrResponse
+	(*ExpireRequest)(nil),        // 18: nomad.v1.ExpireRequest
+	(*ExpireResponse)(nil),       // 19: nomad.v1.ExpireResponse
+	(*BatchRequest)(nil),         // 20: nomad.v1.BatchRequest
+	(*BatchResponse)(nil),        // 21: nomad.v1.BatchResponse
+	(*BatchResult)(nil),          // 22: nomad.v1.BatchResult
+	(*MultiplexRequest)(nil),     // 23: nomad.v1.MultiplexRequest
+	(*SingleCall)(nil),           // 24: nomad.v1.SingleCall
+	(*MultiplexResponse)(nil),    // 25: nomad.v1.MultiplexResponse
+	(*SingleResult)(nil),         // 26: nomad.v1.SingleResult
+	(*LeaderHint)(nil),           // 27: nomad.v1.LeaderHint
+	(*CountRequest)(nil),         // 28: nomad.v1.CountRequest
+	(*CountResponse)(nil),        // 29: nomad.v1.CountResponse
+	(*DeletePrefixRequest)(nil),  // 30: nomad.v1.DeletePrefixRequest
+	(*DeletePrefixResponse)(nil), // 31: nomad.v1.DeletePrefixResponse
+	(*TxnRequest)(nil),           // 32: nomad.v1.TxnRequest
+	(*TxnCondition)(nil),         // 33: nomad.v1.TxnCondition
+	(*Read)(nil),                 // 34: nomad.v1.Read
+	(*Operation)(nil),            // 35: nomad.v1.Operation
+	(*GetOperation)(nil),         // 36: nomad.v1.GetOperation
+	(*PutOperation)(nil),         // 37: nomad.v1.PutOperation
+	(*DeleteOperation)(nil),      // 38: nomad.v1.DeleteOperation
+	(*IncrOperation)(nil),        // 39: nomad.v1.IncrOperation
+	(*AddOperation)(nil),         // 40: nomad.v1.AddOperation
+	(*TxnResponse)(nil),          // 41: nomad.v1.TxnResponse
+	(*OperationResult)(nil),      // 42: nomad.v1.OperationResult
+	(*SnapshotRequest)(nil),      // 43: nomad.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),     // 44: nomad.v1.SnapshotResponse
+	(*RangeRequest)(nil),         // 45: nomad.v1.RangeRequest
+	(*RangeResponse)(nil),        // 46: nomad.v1.RangeResponse
+	(*QueryRequest)(nil),         // 47: nomad.v1.QueryRequest
+	(*QueryWarning)(nil),         // 48: nomad.v1.QueryWarning
+	(*QueryResponse)(nil),        // 49: nomad.v1.QueryResponse
+	(*GraphVertex)(nil),          // 50: nomad.v1.GraphVertex
+	(*GraphEdgeId)(nil),          // 51: nomad.v1.GraphEdgeId
+	(*GraphEdge)(nil),            // 52: nomad.v1.GraphEdge
+	(*GraphWriteRequest)(nil),    // 53: nomad.v1.GraphWriteRequest
+	(*GraphWriteResponse)(nil),   // 54: nomad.v1.GraphWriteResponse
+	(*ChangesRequest)(nil),       // 55: nomad.v1.ChangesRequest
+	(*ChangesResponse)(nil),      // 56: nomad.v1.ChangesResponse
+	(*Change)(nil),               // 57: nomad.v1.Change
+	(*PreviousValue)(nil),        // 58: nomad.v1.PreviousValue
+	(*CreateFeedRequest)(nil),    // 59: nomad.v1.CreateFeedRequest
+	(*Feed)(nil),                 // 60: nomad.v1.Feed
+	(*ListFeedsRequest)(nil),     // 61: nomad.v1.ListFeedsRequest
+	(*ListFeedsResponse)(nil),    // 62: nomad.v1.ListFeedsResponse
+	(*DeleteFeedRequest)(nil),    // 63: nomad.v1.DeleteFeedRequest
+	(*DeleteFeedResponse)(nil),   // 64: nomad.v1.DeleteFeedResponse
+	(*FollowFeedRequest)(nil),    // 65: nomad.v1.FollowFeedRequest
+	(*FeedBatch)(nil),            // 66: nomad.v1.FeedBatch
+	(*GatewaysRequest)(nil),      // 67: nomad.v1.GatewaysRequest
+	(*GatewaysResponse)(nil),     // 68: nomad.v1.GatewaysResponse
+	(*Gateway)(nil),              // 69: nomad.v1.Gateway
+	(*Error)(nil),                // 70: nomad.v1.Error
 }
 var file_nomad_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: nomad.v1.GetRequest.consistency:type_name -> nomad.v1.Consistency
@@ -4559,89 +5411,106 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	3,  // 7: nomad.v1.DeleteRequest.id:type_name -> nomad.v1.WriteId
 	4,  // 8: nomad.v1.DeleteResponse.current:type_name -> nomad.v1.Row
 	3,  // 9: nomad.v1.IncrRequest.id:type_name -> nomad.v1.WriteId
-	34, // 10: nomad.v1.BatchRequest.operations:type_name -> nomad.v1.Operation
-	21, // 11: nomad.v1.BatchResponse.results:type_name -> nomad.v1.BatchResult
-	59, // 12: nomad.v1.BatchResponse.error:type_name -> nomad.v1.Error
-	1,  // 13: nomad.v1.BatchResult.state:type_name -> nomad.v1.BatchState
-	23, // 14: nomad.v1.MultiplexRequest.calls:type_name -> nomad.v1.SingleCall
-	7,  // 15: nomad.v1.SingleCall.get:type_name -> nomad.v1.GetRequest
-	11, // 16: nomad.v1.SingleCall.put:type_name -> nomad.v1.PutRequest
-	13, // 17: nomad.v1.SingleCall.delete:type_name -> nomad.v1.DeleteRequest
-	15, // 18: nomad.v1.SingleCall.incr:type_name -> nomad.v1.IncrRequest
-	25, // 19: nomad.v1.MultiplexResponse.results:type_name -> nomad.v1.SingleResult
-	26, // 20: nomad.v1.MultiplexResponse.leaders:type_name -> nomad.v1.LeaderHint
-	8,  // 21: nomad.v1.SingleResult.get:type_name -> nomad.v1.GetResponse
-	12, // 22: nomad.v1.SingleResult.put:type_name -> nomad.v1.PutResponse
-	14, // 23: nomad.v1.SingleResult.delete:type_name -> nomad.v1.DeleteResponse
-	16, // 24: nomad.v1.SingleResult.incr:type_name -> nomad.v1.IncrResponse
-	59, // 25: nomad.v1.SingleResult.error:type_name -> nomad.v1.Error
-	5,  // 26: nomad.v1.CountRequest.range:type_name -> nomad.v1.KeyRange
-	32, // 27: nomad.v1.TxnRequest.conditions:type_name -> nomad.v1.TxnCondition
-	34, // 28: nomad.v1.TxnRequest.then:type_name -> nomad.v1.Operation
-	34, // 29: nomad.v1.TxnRequest.otherwise:type_name -> nomad.v1.Operation
-	33, // 30: nomad.v1.TxnRequest.reads:type_name -> nomad.v1.Read
-	3,  // 31: nomad.v1.TxnRequest.id:type_name -> nomad.v1.WriteId
-	6,  // 32: nomad.v1.TxnCondition.condition:type_name -> nomad.v1.Condition
-	5,  // 33: nomad.v1.Read.range:type_name -> nomad.v1.KeyRange
-	35, // 34: nomad.v1.Operation.get:type_name -> nomad.v1.GetOperation
-	36, // 35: nomad.v1.Operation.put:type_name -> nomad.v1.PutOperation
-	37, // 36: nomad.v1.Operation.delete:type_name -> nomad.v1.DeleteOperation
-	38, // 37: nomad.v1.Operation.incr:type_name -> nomad.v1.IncrOperation
-	40, // 38: nomad.v1.TxnResponse.results:type_name -> nomad.v1.OperationResult
-	4,  // 39: nomad.v1.OperationResult.row:type_name -> nomad.v1.Row
-	5,  // 40: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
-	5,  // 41: nomad.v1.SnapshotRequest.reading:type_name -> nomad.v1.KeyRange
-	5,  // 42: nomad.v1.SnapshotRequest.earlier:type_name -> nomad.v1.KeyRange
-	5,  // 43: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
-	4,  // 44: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
-	46, // 45: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
-	49, // 46: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
-	48, // 47: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
-	50, // 48: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
-	49, // 49: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
-	5,  // 50: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
-	55, // 51: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
-	2,  // 52: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
-	58, // 53: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
-	7,  // 54: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
-	9,  // 55: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
-	11, // 56: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
-	13, // 57: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
-	15, // 58: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
-	17, // 59: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
-	19, // 60: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
-	22, // 61: nomad.v1.Kv.Multiplex:input_type -> nomad.v1.MultiplexRequest
-	27, // 62: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
-	29, // 63: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
-	31, // 64: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
-	41, // 65: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
-	43, // 66: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
-	45, // 67: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
-	51, // 68: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
-	53, // 69: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
-	56, // 70: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
-	8,  // 71: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
-	10, // 72: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
-	12, // 73: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
-	14, // 74: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
-	16, // 75: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
-	18, // 76: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
-	20, // 77: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
-	24, // 78: nomad.v1.Kv.Multiplex:output_type -> nomad.v1.MultiplexResponse
-	28, // 79: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
-	30, // 80: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
-	39, // 81: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
-	42, // 82: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
-	44, // 83: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
-	47, // 84: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
-	52, // 85: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
-	54, // 86: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
-	57, // 87: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
-	71, // [71:88] is the sub-list for method output_type
-	54, // [54:71] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	40, // 10: nomad.v1.AddRequest.add:type_name -> nomad.v1.AddOperation
+	3,  // 11: nomad.v1.AddRequest.id:type_name -> nomad.v1.WriteId
+	35, // 12: nomad.v1.BatchRequest.operations:type_name -> nomad.v1.Operation
+	22, // 13: nomad.v1.BatchResponse.results:type_name -> nomad.v1.BatchResult
+	70, // 14: nomad.v1.BatchResponse.error:type_name -> nomad.v1.Error
+	1,  // 15: nomad.v1.BatchResult.state:type_name -> nomad.v1.BatchState
+	24, // 16: nomad.v1.MultiplexRequest.calls:type_name -> nomad.v1.SingleCall
+	7,  // 17: nomad.v1.SingleCall.get:type_name -> nomad.v1.GetRequest
+	11, // 18: nomad.v1.SingleCall.put:type_name -> nomad.v1.PutRequest
+	13, // 19: nomad.v1.SingleCall.delete:type_name -> nomad.v1.DeleteRequest
+	15, // 20: nomad.v1.SingleCall.incr:type_name -> nomad.v1.IncrRequest
+	26, // 21: nomad.v1.MultiplexResponse.results:type_name -> nomad.v1.SingleResult
+	27, // 22: nomad.v1.MultiplexResponse.leaders:type_name -> nomad.v1.LeaderHint
+	8,  // 23: nomad.v1.SingleResult.get:type_name -> nomad.v1.GetResponse
+	12, // 24: nomad.v1.SingleResult.put:type_name -> nomad.v1.PutResponse
+	14, // 25: nomad.v1.SingleResult.delete:type_name -> nomad.v1.DeleteResponse
+	17, // 26: nomad.v1.SingleResult.incr:type_name -> nomad.v1.IncrResponse
+	70, // 27: nomad.v1.SingleResult.error:type_name -> nomad.v1.Error
+	5,  // 28: nomad.v1.CountRequest.range:type_name -> nomad.v1.KeyRange
+	33, // 29: nomad.v1.TxnRequest.conditions:type_name -> nomad.v1.TxnCondition
+	35, // 30: nomad.v1.TxnRequest.then:type_name -> nomad.v1.Operation
+	35, // 31: nomad.v1.TxnRequest.otherwise:type_name -> nomad.v1.Operation
+	34, // 32: nomad.v1.TxnRequest.reads:type_name -> nomad.v1.Read
+	3,  // 33: nomad.v1.TxnRequest.id:type_name -> nomad.v1.WriteId
+	6,  // 34: nomad.v1.TxnCondition.condition:type_name -> nomad.v1.Condition
+	5,  // 35: nomad.v1.Read.range:type_name -> nomad.v1.KeyRange
+	36, // 36: nomad.v1.Operation.get:type_name -> nomad.v1.GetOperation
+	37, // 37: nomad.v1.Operation.put:type_name -> nomad.v1.PutOperation
+	38, // 38: nomad.v1.Operation.delete:type_name -> nomad.v1.DeleteOperation
+	39, // 39: nomad.v1.Operation.incr:type_name -> nomad.v1.IncrOperation
+	40, // 40: nomad.v1.Operation.add:type_name -> nomad.v1.AddOperation
+	37, // 41: nomad.v1.Operation.put_keeping_ttl:type_name -> nomad.v1.PutOperation
+	42, // 42: nomad.v1.TxnResponse.results:type_name -> nomad.v1.OperationResult
+	4,  // 43: nomad.v1.OperationResult.row:type_name -> nomad.v1.Row
+	5,  // 44: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
+	5,  // 45: nomad.v1.SnapshotRequest.reading:type_name -> nomad.v1.KeyRange
+	5,  // 46: nomad.v1.SnapshotRequest.earlier:type_name -> nomad.v1.KeyRange
+	5,  // 47: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
+	4,  // 48: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
+	48, // 49: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
+	51, // 50: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
+	50, // 51: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
+	52, // 52: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
+	51, // 53: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
+	5,  // 54: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
+	57, // 55: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
+	2,  // 56: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
+	58, // 57: nomad.v1.Change.previous:type_name -> nomad.v1.PreviousValue
+	60, // 58: nomad.v1.ListFeedsResponse.feeds:type_name -> nomad.v1.Feed
+	56, // 59: nomad.v1.FeedBatch.sets:type_name -> nomad.v1.ChangesResponse
+	69, // 60: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
+	7,  // 61: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
+	9,  // 62: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
+	11, // 63: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
+	13, // 64: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
+	15, // 65: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
+	16, // 66: nomad.v1.Kv.Add:input_type -> nomad.v1.AddRequest
+	18, // 67: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
+	20, // 68: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
+	23, // 69: nomad.v1.Kv.Multiplex:input_type -> nomad.v1.MultiplexRequest
+	28, // 70: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
+	30, // 71: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
+	32, // 72: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
+	43, // 73: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
+	45, // 74: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
+	47, // 75: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
+	53, // 76: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
+	55, // 77: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
+	59, // 78: nomad.v1.Kv.CreateFeed:input_type -> nomad.v1.CreateFeedRequest
+	61, // 79: nomad.v1.Kv.ListFeeds:input_type -> nomad.v1.ListFeedsRequest
+	63, // 80: nomad.v1.Kv.DeleteFeed:input_type -> nomad.v1.DeleteFeedRequest
+	65, // 81: nomad.v1.Kv.FollowFeed:input_type -> nomad.v1.FollowFeedRequest
+	67, // 82: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
+	8,  // 83: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
+	10, // 84: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
+	12, // 85: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
+	14, // 86: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
+	17, // 87: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
+	17, // 88: nomad.v1.Kv.Add:output_type -> nomad.v1.IncrResponse
+	19, // 89: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
+	21, // 90: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
+	25, // 91: nomad.v1.Kv.Multiplex:output_type -> nomad.v1.MultiplexResponse
+	29, // 92: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
+	31, // 93: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
+	41, // 94: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
+	44, // 95: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
+	46, // 96: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
+	49, // 97: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
+	54, // 98: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
+	56, // 99: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
+	60, // 100: nomad.v1.Kv.CreateFeed:output_type -> nomad.v1.Feed
+	62, // 101: nomad.v1.Kv.ListFeeds:output_type -> nomad.v1.ListFeedsResponse
+	64, // 102: nomad.v1.Kv.DeleteFeed:output_type -> nomad.v1.DeleteFeedResponse
+	66, // 103: nomad.v1.Kv.FollowFeed:output_type -> nomad.v1.FeedBatch
+	68, // 104: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
+	83, // [83:105] is the sub-list for method output_type
+	61, // [61:83] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_nomad_v1_kv_proto_init() }
@@ -4655,46 +5524,50 @@ func file_nomad_v1_kv_proto_init() {
 		(*Condition_Value)(nil),
 		(*Condition_Ts)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[14].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
 		(*ExpireRequest_TtlMs)(nil),
 		(*ExpireRequest_Persist)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[20].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[21].OneofWrappers = []any{
 		(*SingleCall_Get)(nil),
 		(*SingleCall_Put)(nil),
 		(*SingleCall_Delete)(nil),
 		(*SingleCall_Incr)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[22].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[23].OneofWrappers = []any{
 		(*SingleResult_Get)(nil),
 		(*SingleResult_Put)(nil),
 		(*SingleResult_Delete)(nil),
 		(*SingleResult_Incr)(nil),
 		(*SingleResult_Error)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
 		(*Read_Key)(nil),
 		(*Read_Range)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[32].OneofWrappers = []any{
 		(*Operation_Get)(nil),
 		(*Operation_Put)(nil),
 		(*Operation_Delete)(nil),
 		(*Operation_Incr)(nil),
+		(*Operation_Add)(nil),
+		(*Operation_PutKeepingTtl)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[48].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[37].OneofWrappers = []any{}
+	file_nomad_v1_kv_proto_msgTypes[50].OneofWrappers = []any{
 		(*GraphWriteRequest_PutVertex)(nil),
 		(*GraphWriteRequest_PutEdge)(nil),
 		(*GraphWriteRequest_DeleteVertex)(nil),
 		(*GraphWriteRequest_DeleteEdge)(nil),
 	}
+	file_nomad_v1_kv_proto_msgTypes[55].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_nomad_v1_kv_proto_rawDesc), len(file_nomad_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   56,
+			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -13,6 +13,7 @@
 // | GetMany | works, without `at` | works | works | `Row.collection` |
 // | Put, Delete, Batch | works | may be accepted; no conditions | checked | replaces or deletes it |
 // | Incr | works | may be accepted | reason `schema_violation` | an error |
+// | Add | works | refused with a bound | reason `schema_violation` | an error |
 // | Expire | works | may be accepted | works | works |
 // | Txn | reason `memory_tier` | only reads | checked | `Row.collection` |
 // | Range | see `RangeResponse` | works | works | skipped |
@@ -52,6 +53,7 @@ const (
 	Kv_Put_FullMethodName          = "/nomad.v1.Kv/Put"
 	Kv_Delete_FullMethodName       = "/nomad.v1.Kv/Delete"
 	Kv_Incr_FullMethodName         = "/nomad.v1.Kv/Incr"
+	Kv_Add_FullMethodName          = "/nomad.v1.Kv/Add"
 	Kv_Expire_FullMethodName       = "/nomad.v1.Kv/Expire"
 	Kv_Batch_FullMethodName        = "/nomad.v1.Kv/Batch"
 	Kv_Multiplex_FullMethodName    = "/nomad.v1.Kv/Multiplex"
@@ -63,6 +65,10 @@ const (
 	Kv_Query_FullMethodName        = "/nomad.v1.Kv/Query"
 	Kv_GraphWrite_FullMethodName   = "/nomad.v1.Kv/GraphWrite"
 	Kv_Changes_FullMethodName      = "/nomad.v1.Kv/Changes"
+	Kv_CreateFeed_FullMethodName   = "/nomad.v1.Kv/CreateFeed"
+	Kv_ListFeeds_FullMethodName    = "/nomad.v1.Kv/ListFeeds"
+	Kv_DeleteFeed_FullMethodName   = "/nomad.v1.Kv/DeleteFeed"
+	Kv_FollowFeed_FullMethodName   = "/nomad.v1.Kv/FollowFeed"
 	Kv_Gateways_FullMethodName     = "/nomad.v1.Kv/Gateways"
 )
 
@@ -82,6 +88,8 @@ type KvClient interface {
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
 	// Adds to the decimal integer that a key holds. A missing key counts as 0.
 	Incr(ctx context.Context, in *IncrRequest, opts ...grpc.CallOption) (*IncrResponse, error)
+	// Like `Incr`, with bounds.
+	Add(ctx context.Context, in *AddRequest, opts ...grpc.CallOption) (*IncrResponse, error)
 	// Changes or removes the time to live of one key, and keeps its value.
 	Expire(ctx context.Context, in *ExpireRequest, opts ...grpc.CallOption) (*ExpireResponse, error)
 	// Writes and deletes many keys of any kind, not atomically.
@@ -104,6 +112,14 @@ type KvClient interface {
 	GraphWrite(ctx context.Context, in *GraphWriteRequest, opts ...grpc.CallOption) (*GraphWriteResponse, error)
 	// Streams the changes to a key range, in timestamp order.
 	Changes(ctx context.Context, in *ChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ChangesResponse], error)
+	// Creates a feed: a prefix with a stored position, whose changes wait for their consumer. It is safe to repeat.
+	CreateFeed(ctx context.Context, in *CreateFeedRequest, opts ...grpc.CallOption) (*Feed, error)
+	// Lists the feeds whose keys the user is allowed to read.
+	ListFeeds(ctx context.Context, in *ListFeedsRequest, opts ...grpc.CallOption) (*ListFeedsResponse, error)
+	// Removes a feed, and releases its history.
+	DeleteFeed(ctx context.Context, in *DeleteFeedRequest, opts ...grpc.CallOption) (*DeleteFeedResponse, error)
+	// Streams the changes of a feed, from its stored position.
+	FollowFeed(ctx context.Context, in *FollowFeedRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FeedBatch], error)
 	// Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum.
 	Gateways(ctx context.Context, in *GatewaysRequest, opts ...grpc.CallOption) (*GatewaysResponse, error)
 }
@@ -160,6 +176,16 @@ func (c *kvClient) Incr(ctx context.Context, in *IncrRequest, opts ...grpc.CallO
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(IncrResponse)
 	err := c.cc.Invoke(ctx, Kv_Incr_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kvClient) Add(ctx context.Context, in *AddRequest, opts ...grpc.CallOption) (*IncrResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(IncrResponse)
+	err := c.cc.Invoke(ctx, Kv_Add_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -312,6 +338,55 @@ func (c *kvClient) Changes(ctx context.Context, in *ChangesRequest, opts ...grpc
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Kv_ChangesClient = grpc.ServerStreamingClient[ChangesResponse]
 
+func (c *kvClient) CreateFeed(ctx context.Context, in *CreateFeedRequest, opts ...grpc.CallOption) (*Feed, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Feed)
+	err := c.cc.Invoke(ctx, Kv_CreateFeed_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kvClient) ListFeeds(ctx context.Context, in *ListFeedsRequest, opts ...grpc.CallOption) (*ListFeedsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListFeedsResponse)
+	err := c.cc.Invoke(ctx, Kv_ListFeeds_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kvClient) DeleteFeed(ctx context.Context, in *DeleteFeedRequest, opts ...grpc.CallOption) (*DeleteFeedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteFeedResponse)
+	err := c.cc.Invoke(ctx, Kv_DeleteFeed_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kvClient) FollowFeed(ctx context.Context, in *FollowFeedRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FeedBatch], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[4], Kv_FollowFeed_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[FollowFeedRequest, FeedBatch]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Kv_FollowFeedClient = grpc.ServerStreamingClient[FeedBatch]
+
 func (c *kvClient) Gateways(ctx context.Context, in *GatewaysRequest, opts ...grpc.CallOption) (*GatewaysResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GatewaysResponse)
@@ -338,6 +413,8 @@ type KvServer interface {
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
 	// Adds to the decimal integer that a key holds. A missing key counts as 0.
 	Incr(context.Context, *IncrRequest) (*IncrResponse, error)
+	// Like `Incr`, with bounds.
+	Add(context.Context, *AddRequest) (*IncrResponse, error)
 	// Changes or removes the time to live of one key, and keeps its value.
 	Expire(context.Context, *ExpireRequest) (*ExpireResponse, error)
 	// Writes and deletes many keys of any kind, not atomically.
@@ -360,6 +437,14 @@ type KvServer interface {
 	GraphWrite(context.Context, *GraphWriteRequest) (*GraphWriteResponse, error)
 	// Streams the changes to a key range, in timestamp order.
 	Changes(*ChangesRequest, grpc.ServerStreamingServer[ChangesResponse]) error
+	// Creates a feed: a prefix with a stored position, whose changes wait for their consumer. It is safe to repeat.
+	CreateFeed(context.Context, *CreateFeedRequest) (*Feed, error)
+	// Lists the feeds whose keys the user is allowed to read.
+	ListFeeds(context.Context, *ListFeedsRequest) (*ListFeedsResponse, error)
+	// Removes a feed, and releases its history.
+	DeleteFeed(context.Context, *DeleteFeedRequest) (*DeleteFeedResponse, error)
+	// Streams the changes of a feed, from its stored position.
+	FollowFeed(*FollowFeedRequest, grpc.ServerStreamingServer[FeedBatch]) error
 	// Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum.
 	Gateways(context.Context, *GatewaysRequest) (*GatewaysResponse, error)
 	mustEmbedUnimplementedKvServer()
@@ -386,6 +471,9 @@ func (UnimplementedKvServer) Delete(context.Context, *DeleteRequest) (*DeleteRes
 }
 func (UnimplementedKvServer) Incr(context.Context, *IncrRequest) (*IncrResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Incr not implemented")
+}
+func (UnimplementedKvServer) Add(context.Context, *AddRequest) (*IncrResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Add not implemented")
 }
 func (UnimplementedKvServer) Expire(context.Context, *ExpireRequest) (*ExpireResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Expire not implemented")
@@ -419,6 +507,18 @@ func (UnimplementedKvServer) GraphWrite(context.Context, *GraphWriteRequest) (*G
 }
 func (UnimplementedKvServer) Changes(*ChangesRequest, grpc.ServerStreamingServer[ChangesResponse]) error {
 	return status.Error(codes.Unimplemented, "method Changes not implemented")
+}
+func (UnimplementedKvServer) CreateFeed(context.Context, *CreateFeedRequest) (*Feed, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreateFeed not implemented")
+}
+func (UnimplementedKvServer) ListFeeds(context.Context, *ListFeedsRequest) (*ListFeedsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListFeeds not implemented")
+}
+func (UnimplementedKvServer) DeleteFeed(context.Context, *DeleteFeedRequest) (*DeleteFeedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteFeed not implemented")
+}
+func (UnimplementedKvServer) FollowFeed(*FollowFeedRequest, grpc.ServerStreamingServer[FeedBatch]) error {
+	return status.Error(codes.Unimplemented, "method FollowFeed not implemented")
 }
 func (UnimplementedKvServer) Gateways(context.Context, *GatewaysRequest) (*GatewaysResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Gateways not implemented")
@@ -530,6 +630,24 @@ func _Kv_Incr_Handler(srv interface{}, ctx context.Context, dec func(interface{}
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KvServer).Incr(ctx, req.(*IncrRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Kv_Add_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AddRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).Add(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_Add_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).Add(ctx, req.(*AddRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -704,6 +822,71 @@ func _Kv_Changes_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Kv_ChangesServer = grpc.ServerStreamingServer[ChangesResponse]
 
+func _Kv_CreateFeed_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreateFeedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).CreateFeed(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_CreateFeed_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).CreateFeed(ctx, req.(*CreateFeedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Kv_ListFeeds_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListFeedsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).ListFeeds(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_ListFeeds_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).ListFeeds(ctx, req.(*ListFeedsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Kv_DeleteFeed_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteFeedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).DeleteFeed(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_DeleteFeed_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).DeleteFeed(ctx, req.(*DeleteFeedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Kv_FollowFeed_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(FollowFeedRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(KvServer).FollowFeed(m, &grpc.GenericServerStream[FollowFeedRequest, FeedBatch]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Kv_FollowFeedServer = grpc.ServerStreamingServer[FeedBatch]
+
 func _Kv_Gateways_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GatewaysRequest)
 	if err := dec(in); err != nil {
@@ -750,6 +933,10 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Kv_Incr_Handler,
 		},
 		{
+			MethodName: "Add",
+			Handler:    _Kv_Add_Handler,
+		},
+		{
 			MethodName: "Expire",
 			Handler:    _Kv_Expire_Handler,
 		},
@@ -778,6 +965,18 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Kv_GraphWrite_Handler,
 		},
 		{
+			MethodName: "CreateFeed",
+			Handler:    _Kv_CreateFeed_Handler,
+		},
+		{
+			MethodName: "ListFeeds",
+			Handler:    _Kv_ListFeeds_Handler,
+		},
+		{
+			MethodName: "DeleteFeed",
+			Handler:    _Kv_DeleteFeed_Handler,
+		},
+		{
 			MethodName: "Gateways",
 			Handler:    _Kv_Gateways_Handler,
 		},
@@ -801,6 +1000,11 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Changes",
 			Handler:       _Kv_Changes_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "FollowFeed",
+			Handler:       _Kv_FollowFeed_Handler,
 			ServerStreams: true,
 		},
 	},

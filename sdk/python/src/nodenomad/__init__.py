@@ -9,6 +9,7 @@ from ._collections import List, Map, ReadOptions, Set, UpdateOptions
 from ._context import Context
 from ._errors import (
     AlreadyRegisteredError,
+    BoundExceededError,
     ClosedError,
     ConflictError,
     ContextError,
@@ -53,6 +54,7 @@ __all__ = [
     "AlreadyRegisteredError",
     "Attempt",
     "Batch",
+    "BoundExceededError",
     "Call",
     "Change",
     "ChangeKind",

@@ -119,11 +119,16 @@ class Client(Session[ThreadRuntime]):
         by: int = 1,
         *,
         ttl: Ttl | None = None,
+        min: int | None = None,
+        max: int | None = None,
         allow_accepted: bool = False,
         timeout: float | None = None,
     ) -> IncrResult:
-        """Adds to the decimal 64-bit integer that the key holds. A missing key counts as 0, and gets `ttl`."""
-        return run(_kv.incr(self._retrier, key, by, ttl, allow_accepted, timeout))
+        """Adds to the decimal 64-bit integer that the key holds. A missing key counts as 0, and gets `ttl`.
+
+        If the sum would be below `min` or above `max`, nothing changes, and the call raises `BoundExceededError`.
+        """
+        return run(_kv.incr(self._retrier, key, by, ttl, min, max, allow_accepted, timeout))
 
     def expire(self, key: Data, ttl: Ttl, *, timeout: float | None = None) -> ExpireResult:
         """Makes the key expire `ttl` from now, and keeps its value. A missing key is not created."""

@@ -32,7 +32,7 @@ class Error(Exception):
         because: The causes, outermost first.
         hint: A command or action that may fix the problem.
         request_id: The ID under which the node logged the request. Empty if no node reported the error.
-        key: For `conflict`, `not_a_number` and `overflow`: the key, if it is known.
+        key: For `conflict`, `bound_exceeded`, `not_a_number` and `overflow`: the key, if it is known.
         transaction: For the unknown outcome of a transaction: the name that `nomad txn outcome` accepts, if known.
     """
 
@@ -94,6 +94,10 @@ class SchemaViolationError(InvalidRequestError):
 
 class DuplicateValueError(InvalidRequestError):
     """Another key has the same value in `field`, which is unique in `schema`."""
+
+
+class BoundExceededError(InvalidRequestError):
+    """The sum of an addition to `key` would be below its minimum or above its maximum."""
 
 
 class UnsupportedError(Error):
@@ -178,7 +182,11 @@ def _new_incomplete(kind: type[Error], message: str) -> Error:
     return combined(message)
 
 
-_REASONS: dict[str, type[Error]] = {"schema_violation": SchemaViolationError, "duplicate_value": DuplicateValueError}
+_REASONS: dict[str, type[Error]] = {
+    "bound_exceeded": BoundExceededError,
+    "schema_violation": SchemaViolationError,
+    "duplicate_value": DuplicateValueError,
+}
 _CLASSES: dict[grpc.StatusCode, type[Error]] = {
     grpc.StatusCode.ABORTED: ConflictError,
     grpc.StatusCode.DEADLINE_EXCEEDED: UnavailableError,

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from ._methods import COUNT, DELETE, DELETE_PREFIX, EXPIRE, GET, GET_MANY, INCR, PUT, TXN
+from ._methods import ADD, COUNT, DELETE, DELETE_PREFIX, EXPIRE, GET, GET_MANY, INCR, PUT, TXN
 from ._operations import (
     Bounds,
     Condition,
@@ -85,10 +85,21 @@ async def delete(
 
 
 async def incr(
-    retrier: Retrier, key: Data, by: int, ttl: Ttl | None, allow_accepted: bool, timeout: float | None
+    retrier: Retrier,
+    key: Data,
+    by: int,
+    ttl: Ttl | None,
+    low: int | None,
+    high: int | None,
+    allow_accepted: bool,
+    timeout: float | None,
 ) -> IncrResult:
-    request = kv_pb2.IncrRequest(key=to_bytes(key), by=by, ttl_ms=ttl_ms(ttl), allow_accepted=allow_accepted)
-    response = await retrier.write(INCR, request, retrier.deadline(timeout))
+    if low is None and high is None:
+        request = kv_pb2.IncrRequest(key=to_bytes(key), by=by, ttl_ms=ttl_ms(ttl), allow_accepted=allow_accepted)
+        response = await retrier.write(INCR, request, retrier.deadline(timeout))
+    else:
+        add = kv_pb2.AddOperation(by=by, ttl_ms=ttl_ms(ttl), min=low, max=high)
+        response = await retrier.write(ADD, kv_pb2.AddRequest(key=to_bytes(key), add=add), retrier.deadline(timeout))
     return IncrResult(response.value, response.ts, response.accepted_copies)
 
 

@@ -52,11 +52,12 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Writes a key in `Client.txn`."""
+    """Writes a key in `Client.txn`. With `keep_ttl`, an existing value keeps its expiry, and `ttl` is for a new key."""
 
     key: Data
     value: Data
     ttl: Ttl | None = None
+    keep_ttl: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +69,16 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Incr:
-    """Adds to the decimal integer that a key holds, in `Client.txn`. `ttl` applies only if it creates the key."""
+    """Adds to the decimal integer that a key holds, in `Client.txn`. `ttl` applies only if it creates the key.
+
+    If the sum would be below `min` or above `max`, the whole transaction fails with `BoundExceededError`.
+    """
 
     key: Data
     by: int = 1
     ttl: Ttl | None = None
+    min: int | None = None
+    max: int | None = None
 
 
 Condition: TypeAlias = Exists | ValueIs | TsIs
@@ -92,10 +98,9 @@ class Bounds:
             warnings.warn("prefix=None selects all keys; omit the prefix if that is intended", stacklevel=3)
         if prefix is None or prefix is NO_PREFIX:
             return cls(to_bytes(start or b""), to_bytes(end or b""))
-        if start is not None or end is not None:
-            raise ValueError("a prefix cannot be combined with start or end")
         stem = to_bytes(prefix).rstrip(b"\xff")
-        return cls(to_bytes(prefix), stem[:-1] + bytes([stem[-1] + 1]) if stem else b"")
+        ends = (stem[:-1] + bytes([stem[-1] + 1]) if stem else b"", to_bytes(end or b""))
+        return cls(max(to_bytes(prefix), to_bytes(start or b"")), min(filter(None, ends), default=b""))
 
     @classmethod
     def of_key(cls, key: Data) -> Self:
@@ -142,16 +147,23 @@ def encode_condition(condition: Condition) -> kv_pb2.Condition:
     assert_never(condition)
 
 
-def encode_put(key: Data, value: Data, ttl: Ttl | None) -> kv_pb2.Operation:
-    return kv_pb2.Operation(key=to_bytes(key), put=kv_pb2.PutOperation(value=to_bytes(value), ttl_ms=ttl_ms(ttl)))
+def encode_put(key: Data, value: Data, ttl: Ttl | None, keep_ttl: bool = False) -> kv_pb2.Operation:
+    put = kv_pb2.PutOperation(value=to_bytes(value), ttl_ms=ttl_ms(ttl))
+    if keep_ttl:
+        return kv_pb2.Operation(key=to_bytes(key), put_keeping_ttl=put)
+    return kv_pb2.Operation(key=to_bytes(key), put=put)
 
 
 def encode_delete(key: Data) -> kv_pb2.Operation:
     return kv_pb2.Operation(key=to_bytes(key), delete=kv_pb2.DeleteOperation())
 
 
-def encode_incr(key: Data, by: int, ttl: Ttl | None) -> kv_pb2.Operation:
-    return kv_pb2.Operation(key=to_bytes(key), incr=kv_pb2.IncrOperation(by=by, ttl_ms=ttl_ms(ttl)))
+def encode_incr(
+    key: Data, by: int, ttl: Ttl | None, low: int | None = None, high: int | None = None
+) -> kv_pb2.Operation:
+    if low is None and high is None:
+        return kv_pb2.Operation(key=to_bytes(key), incr=kv_pb2.IncrOperation(by=by, ttl_ms=ttl_ms(ttl)))
+    return kv_pb2.Operation(key=to_bytes(key), add=kv_pb2.AddOperation(by=by, ttl_ms=ttl_ms(ttl), min=low, max=high))
 
 
 def encode_operation(operation: Operation) -> kv_pb2.Operation:
@@ -159,9 +171,9 @@ def encode_operation(operation: Operation) -> kv_pb2.Operation:
         case Get():
             return kv_pb2.Operation(key=to_bytes(operation.key), get=kv_pb2.GetOperation())
         case Put():
-            return encode_put(operation.key, operation.value, operation.ttl)
+            return encode_put(operation.key, operation.value, operation.ttl, operation.keep_ttl)
         case Delete():
             return encode_delete(operation.key)
         case Incr():
-            return encode_incr(operation.key, operation.by, operation.ttl)
+            return encode_incr(operation.key, operation.by, operation.ttl, operation.min, operation.max)
     assert_never(operation)

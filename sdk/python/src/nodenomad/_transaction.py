@@ -3,21 +3,34 @@
 import contextlib
 import heapq
 import itertools
-from typing import Self
+from collections.abc import Iterable
+from typing import NamedTuple, Self
 
 from ._breaker import backoff
 from ._errors import ClosedError, ConflictError, LeaseLostError
 from ._lock import BaseLock
-from ._methods import GET, TXN
-from ._operations import NO_PREFIX, Bounds, Data, Ttl, encode_delete, encode_put, to_bytes
+from ._methods import GET, GET_MANY, TXN
+from ._operations import NO_PREFIX, Bounds, Data, Ttl, encode_delete, encode_incr, encode_put, to_bytes, to_bytes_list
 from ._proto import kv_pb2
 from ._range import RangeCursor, selects_nothing
 from ._results import Row, optional_row
 from ._retry import Deadline, Retrier
 from ._threads import run
+from ._write_buffer import WriteBuffer
 
 # After this many restarts, a transaction waits for a snapshot of all shards, which never restarts.
 _RESTARTS_MAX = 8
+# A partial snapshot with more reads restarts instead of advancing, and the next run names only so many.
+_NAMED_MAX = 1000
+# More earlier reads are sent only if the timestamp of a partial snapshot must advance.
+_NAMED_AT_ONCE_MAX = 16
+
+
+class _Reading(NamedTuple):
+    """One read. `limit` is the number of rows, negative for a reverse scan, or 0 for all."""
+
+    bounds: Bounds
+    limit: int = 0
 
 
 class TransactionRun:
@@ -35,12 +48,13 @@ class TransactionRun:
         self._at = 0
         # A partial snapshot is fresh only for the named keys. The next run names them all in its first read.
         self._partial = False
-        self._named: list[Bounds] = []
+        self._named: dict[_Reading, None] = {}
         self._restarts = 0
         self._must_restart = False
         self._rows: dict[bytes, Row | None] = {}
         self._ranges: list[Bounds] = []
-        self._writes: dict[bytes, kv_pb2.Operation] = {}
+        self._writes = WriteBuffer()
+        self.committed_at: int | None = None
         self._ended = False
 
     def __enter__(self) -> Self:
@@ -53,26 +67,35 @@ class TransactionRun:
     async def get(self, key: Data) -> Row | None:
         self._check_active()
         key = to_bytes(key)
-        if write := self._writes.get(key):
-            return _written_row(write)
-        if key not in self._rows:
-            request = kv_pb2.GetRequest(key=key, at=await self._snapshot(Bounds.of_key(key)))
+        cached = self._rows.get(key)
+        # `GetMany` returns the row of a collection, which `Get` refuses.
+        if not self._writes.overwrites(key) and (key not in self._rows or (cached and cached.collection)):
+            request = kv_pb2.GetRequest(key=key, at=await self._snapshot(_Reading(Bounds.of_key(key))))
             self._rows[key] = optional_row(await self._retrier.read(GET, request, self._deadline))
-        return self._rows[key]
+        return self._writes.overlay(key, self._rows.get(key))
+
+    async def get_many(self, keys: list[bytes]) -> list[Row | None]:
+        self._check_active()
+        if unknown := [key for key in keys if key not in self._rows and not self._writes.overwrites(key)]:
+            at = await self._snapshot(*(_Reading(Bounds.of_key(key)) for key in unknown))
+            response = await self._retrier.read(GET_MANY, kv_pb2.GetManyRequest(keys=unknown, at=at), self._deadline)
+            self._rows.update(zip(unknown, map(optional_row, response.results), strict=True))
+        return [self._writes.overlay(key, self._rows.get(key)) for key in keys]
 
     async def range(self, bounds: Bounds, limit: int | None, reverse: bool) -> list[Row]:
         self._check_active()
         if selects_nothing(bounds, limit):
             return []
-        written = {key: _written_row(write) for key, write in self._writes.items() if key in bounds}
+        written = {key: await self.get(key) for key in self._writes.written_keys() if key in bounds}
+        # Each buffered write can hide one stored row.
+        wanted = 0 if limit is None else limit + len(written)
         cursor = RangeCursor(
             self._retrier,
             bounds,
-            # Each buffered write can hide one stored row.
-            limit=None if limit is None else limit + len(written),
+            limit=wanted or None,
             reverse=reverse,
             keys_only=False,
-            at=await self._snapshot(bounds),
+            at=await self._snapshot(_Reading(bounds, -wanted if reverse else wanted)),
             timeout=max(self._deadline.remaining, 0.001),
             prefer=self._deadline.gateway,
         )
@@ -98,20 +121,21 @@ class TransactionRun:
 
     def write(self, operation: kv_pb2.Operation) -> None:
         self._check_active()
-        self._writes[operation.key] = operation
+        self._writes.write(operation)
 
     async def commit(self) -> "TransactionRun | None":
         """Commits the writes. After a conflict, returns the next run if there is time for one."""
         if self._must_restart:
             return self._next_run(self._conflicts, self._restarts + 1)
         if not self._writes:
+            self.committed_at = self._at
             return None
         reads = [kv_pb2.Read(key=key) for key in self._rows]
         reads += [kv_pb2.Read(range=bounds.encode()) for bounds in dict.fromkeys(self._ranges)]
-        request = kv_pb2.TxnRequest(at=self._at if reads else 0, reads=reads, then=self._writes.values())
+        request = kv_pb2.TxnRequest(at=self._at if reads else 0, reads=reads, then=self._writes.operations())
         try:
             # After a conflict, a transaction with a read set must read again.
-            await self._retrier.write(TXN, request, self._deadline, retry_conflicts=not reads)
+            self.committed_at = (await self._retrier.write(TXN, request, self._deadline, retry_conflicts=not reads)).ts
         except ConflictError:
             if not await self._retrier.pause(backoff(self._conflicts + 1), self._deadline):
                 raise
@@ -121,34 +145,46 @@ class TransactionRun:
     def _next_run(self, conflicts: int, restarts: int) -> "TransactionRun":
         following = TransactionRun(self._retrier, self._deadline, conflicts)
         following._restarts = restarts
-        following._named = list(self._named) if restarts else []
+        following._named = dict.fromkeys(itertools.islice(self._named, _NAMED_MAX if restarts else 0))
         return following
 
-    async def _snapshot(self, bounds: Bounds) -> int:
-        """Returns a timestamp that is fresh for these keys."""
+    async def _snapshot(self, *reads: _Reading) -> int:
+        """Returns a timestamp that is fresh for these reads."""
         while not self._must_restart:
-            if self._at and (not self._partial or bounds in self._named):
-                return self._at
-            request = kv_pb2.SnapshotRequest(extend=self._at)
-            count = len(self._named)
-            if self._restarts < _RESTARTS_MAX:
-                request.reading.append(bounds.encode())
-                (request.earlier if self._at else request.reading).extend(named.encode() for named in self._named)
-            response = await self._retrier.request_snapshot(request, self._deadline)
-            # Of concurrent reads, the first response counts. The other responses do not cover its keys.
-            if count == len(self._named):
-                self._named.append(bounds)
-                self._must_restart = self._partial and not response.partial
+            at, count = self._at, len(self._named)
+            added = [read for read in reads if read not in self._named]
+            if at and not (self._partial and added):
+                return at
+            response = await (self._extend(at, added) if at else self._first_snapshot(reads))
+            # A concurrent read may have named keys that a new timestamp does not cover.
+            if self._at == at and (response.at == at or count == len(self._named)):
+                self._named.update(dict.fromkeys(added))
+                self._must_restart |= self._partial and not response.partial
                 self._at, self._partial = response.at, response.partial
         raise ConflictError("the transaction's snapshot cannot advance, so its function runs again")
+
+    async def _first_snapshot(self, reads: Iterable[_Reading]) -> kv_pb2.SnapshotResponse:
+        request = kv_pb2.SnapshotRequest()
+        if self._restarts < _RESTARTS_MAX:
+            request.reading.extend(read.bounds.encode() for read in (*reads, *self._named))
+        return await self._retrier.request_snapshot(request, self._deadline)
+
+    async def _extend(self, at: int, added: list[_Reading]) -> kv_pb2.SnapshotResponse:
+        async def request(earlier: list[_Reading]) -> kv_pb2.SnapshotResponse:
+            ranges = [read.bounds.encode() for read in added + earlier]
+            limits = [read.limit for read in added + earlier]
+            message = kv_pb2.SnapshotRequest(
+                extend=at, reading=ranges[: len(added)], earlier=ranges[len(added) :], limits=limits
+            )
+            return await self._retrier.request_snapshot(message, self._deadline)
+
+        if len(self._named) > _NAMED_AT_ONCE_MAX and (response := await request([])).at == at:
+            return response
+        return await request(list(self._named)) if len(self._named) <= _NAMED_MAX else kv_pb2.SnapshotResponse()
 
     def _check_active(self) -> None:
         if self._ended:
             raise ClosedError("the transaction has ended")
-
-
-def _written_row(write: kv_pb2.Operation) -> Row | None:
-    return Row(write.key, write.put.value, 0) if write.HasField("put") else None
 
 
 class Transaction:
@@ -161,9 +197,18 @@ class Transaction:
     def __init__(self, state: TransactionRun) -> None:
         self._state = state
 
+    @property
+    def committed_at(self) -> int | None:
+        """The commit timestamp, or `None` before the commit. Without writes, it is that of the snapshot, if any."""
+        return self._state.committed_at
+
     def get(self, key: Data) -> Row | None:
         """Returns the key's row, or `None` if the key does not exist."""
         return run(self._state.get(key))
+
+    def get_many(self, keys: Iterable[Data]) -> list[Row | None]:
+        """Returns the rows of up to 1,024 keys in one round, in the order of the keys."""
+        return run(self._state.get_many(to_bytes_list(keys)))
 
     def range(
         self,
@@ -177,9 +222,21 @@ class Transaction:
         """Returns rows as `Client.range` does. Any change to the scanned keys, including an insert, is a conflict."""
         return run(self._state.range(Bounds.of(prefix, start, end), limit, reverse))
 
-    def put(self, key: Data, value: Data, *, ttl: Ttl | None = None) -> None:
-        """Writes the key when the transaction commits."""
-        self._state.write(encode_put(key, value, ttl))
+    def put(self, key: Data, value: Data, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> None:
+        """Writes the key when the transaction commits.
+
+        With `keep_ttl`, an existing value passes on its expiry, and `ttl` applies only to a new key.
+        """
+        self._state.write(encode_put(key, value, ttl, keep_ttl))
+
+    def add(self, key: Data, by: int, *, min: int | None = None, max: int | None = None) -> None:
+        """Adds to the key's decimal integer when the transaction commits. A missing key counts as 0.
+
+        This reads nothing, so other writes of the key are no conflict, unless the transaction also reads it. Add to the
+        most popular key first: it takes no lock. If the sum would be below `min` or above `max`, the transaction writes
+        nothing, does not run again, and raises `BoundExceededError`. A later put or delete replaces the addition.
+        """
+        self._state.write(encode_incr(key, by, None, min, max))
 
     def delete(self, key: Data) -> None:
         """Deletes the key when the transaction commits."""

@@ -80,6 +80,7 @@ class Error(google.protobuf.message.Message):
     SCHEMA_FIELD_NUMBER: builtins.int
     FIELD_FIELD_NUMBER: builtins.int
     OPERATION_FIELD_NUMBER: builtins.int
+    TICKET_FIELD_NUMBER: builtins.int
     code: builtins.str
     """A stable name for the kind of error, such as `conflict`. docs/http.md lists all codes."""
     error: builtins.str
@@ -101,7 +102,7 @@ class Error(google.protobuf.message.Message):
     retry_after_ms: builtins.int
     """How long to wait before a retry, in milliseconds. 0 if the node has no advice."""
     key: builtins.bytes
-    """For `conflict`, `not_a_number` and `overflow`: the key, if it is known."""
+    """For `conflict`, `bound_exceeded`, `not_a_number` and `overflow`: the key, if it is known."""
     transaction: builtins.str
     """For the unknown outcome of a transaction: its name, which `nomad txn outcome` accepts."""
     seen: builtins.int
@@ -114,6 +115,10 @@ class Error(google.protobuf.message.Message):
     """For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole."""
     operation: builtins.int
     """If `Kv.Batch` has refused one operation before it wrote any: the index of that operation, from 0."""
+    ticket: builtins.bytes
+    """For the `conflict` of an optimistic transaction: pass it to `Snapshot` and `Txn` in the next run, without a backoff.
+    Empty if that run cannot have a turn.
+    """
     @property
     def because(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The causes, outermost first."""
@@ -137,9 +142,10 @@ class Error(google.protobuf.message.Message):
         schema: builtins.str = ...,
         field: builtins.str = ...,
         operation: builtins.int | None = ...,
+        ticket: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_operation", b"_operation", "operation", b"operation"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_operation", b"_operation", "because", b"because", "code", b"code", "conclusive", b"conclusive", "error", b"error", "field", b"field", "hint", b"hint", "key", b"key", "operation", b"operation", "outcome", b"outcome", "reason", b"reason", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "schema", b"schema", "seen", b"seen", "transaction", b"transaction"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_operation", b"_operation", "because", b"because", "code", b"code", "conclusive", b"conclusive", "error", b"error", "field", b"field", "hint", b"hint", "key", b"key", "operation", b"operation", "outcome", b"outcome", "reason", b"reason", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "schema", b"schema", "seen", b"seen", "ticket", b"ticket", "transaction", b"transaction"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_operation", b"_operation"]) -> typing.Literal["operation"] | None: ...
 
 global___Error = Error

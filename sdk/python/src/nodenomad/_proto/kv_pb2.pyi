@@ -16,6 +16,7 @@ Every call takes every kind of key, and either works or fails with an error that
 | GetMany | works, without `at` | works | works | `Row.collection` |
 | Put, Delete, Batch | works | may be accepted; no conditions | checked | replaces or deletes it |
 | Incr | works | may be accepted | reason `schema_violation` | an error |
+| Add | works | refused with a bound | reason `schema_violation` | an error |
 | Expire | works | may be accepted | works | works |
 | Txn | reason `memory_tier` | only reads | checked | `Row.collection` |
 | Range | see `RangeResponse` | works | works | skipped |
@@ -208,7 +209,7 @@ global___Row = Row
 
 @typing.final
 class KeyRange(google.protobuf.message.Message):
-    """Selects keys by a prefix, or by bounds. An empty message selects all keys. To select exactly one key, set `start` to
+    """Selects keys by a prefix and by bounds. An empty message selects all keys. To select exactly one key, set `start` to
     the key, and `end` to the key followed by a zero byte.
     """
 
@@ -218,7 +219,7 @@ class KeyRange(google.protobuf.message.Message):
     START_FIELD_NUMBER: builtins.int
     END_FIELD_NUMBER: builtins.int
     prefix: builtins.bytes
-    """Cannot be combined with `start` or `end`."""
+    """Release 0.5.0 refuses a prefix together with `start` or `end`."""
     start: builtins.bytes
     """The first key, inclusive. Empty means the lowest key."""
     end: builtins.bytes
@@ -537,6 +538,30 @@ class IncrRequest(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["allow_accepted", b"allow_accepted", "by", b"by", "id", b"id", "key", b"key", "ttl_ms", b"ttl_ms"]) -> None: ...
 
 global___IncrRequest = IncrRequest
+
+@typing.final
+class AddRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    ADD_FIELD_NUMBER: builtins.int
+    ID_FIELD_NUMBER: builtins.int
+    key: builtins.bytes
+    @property
+    def add(self) -> global___AddOperation: ...
+    @property
+    def id(self) -> global___WriteId: ...
+    def __init__(
+        self,
+        *,
+        key: builtins.bytes = ...,
+        add: global___AddOperation | None = ...,
+        id: global___WriteId | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["add", b"add", "id", b"id"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add", b"add", "id", b"id", "key", b"key"]) -> None: ...
+
+global___AddRequest = AddRequest
 
 @typing.final
 class IncrResponse(google.protobuf.message.Message):
@@ -958,6 +983,9 @@ class TxnRequest(google.protobuf.message.Message):
     """A transaction has one of two forms. A conditional transaction has `conditions`, `then` and `otherwise`. An optimistic
     transaction has `at`, `reads` and `then`: it fails with `conflict` if anything in `reads` has changed or expired
     since `at`. A key can appear only once in each list of conditions or operations.
+
+    Operations do not belong to the read set, so other writes of their keys are no conflict. Put the most popular key
+    first in `then`: that key takes no lock.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -968,8 +996,18 @@ class TxnRequest(google.protobuf.message.Message):
     AT_FIELD_NUMBER: builtins.int
     READS_FIELD_NUMBER: builtins.int
     ID_FIELD_NUMBER: builtins.int
+    ADVANCE_FIELD_NUMBER: builtins.int
+    TICKET_FIELD_NUMBER: builtins.int
     at: builtins.int
     """The timestamp at which the client read, from `Snapshot`."""
+    advance: builtins.str
+    """The `cursor` of a `FeedBatch`, which the commit marks as consumed. It cannot be combined with `conditions` or
+    `otherwise`. Unless the feed is at the start of that batch, the call fails with the reason `feed_moved`.
+    """
+    ticket: builtins.bytes
+    """The ticket of the run's turn, from `SnapshotResponse`. The request ends the turn. To end a run without a commit, send
+    a request with only `at` and the ticket.
+    """
     @property
     def conditions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TxnCondition]: ...
     @property
@@ -999,9 +1037,11 @@ class TxnRequest(google.protobuf.message.Message):
         at: builtins.int = ...,
         reads: collections.abc.Iterable[global___Read] | None = ...,
         id: global___WriteId | None = ...,
+        advance: builtins.str = ...,
+        ticket: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "conditions", b"conditions", "id", b"id", "otherwise", b"otherwise", "reads", b"reads", "then", b"then"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["advance", b"advance", "at", b"at", "conditions", b"conditions", "id", b"id", "otherwise", b"otherwise", "reads", b"reads", "then", b"then", "ticket", b"ticket"]) -> None: ...
 
 global___TxnRequest = TxnRequest
 
@@ -1059,6 +1099,8 @@ class Operation(google.protobuf.message.Message):
     PUT_FIELD_NUMBER: builtins.int
     DELETE_FIELD_NUMBER: builtins.int
     INCR_FIELD_NUMBER: builtins.int
+    ADD_FIELD_NUMBER: builtins.int
+    PUT_KEEPING_TTL_FIELD_NUMBER: builtins.int
     key: builtins.bytes
     @property
     def get(self) -> global___GetOperation: ...
@@ -1068,6 +1110,14 @@ class Operation(google.protobuf.message.Message):
     def delete(self) -> global___DeleteOperation: ...
     @property
     def incr(self) -> global___IncrOperation: ...
+    @property
+    def add(self) -> global___AddOperation: ...
+    @property
+    def put_keeping_ttl(self) -> global___PutOperation:
+        """Like `put`, but an existing value passes on its expiry time, even if that is "never". `ttl_ms` applies only to a
+        new key. Requires cluster version 6.
+        """
+
     def __init__(
         self,
         *,
@@ -1076,10 +1126,12 @@ class Operation(google.protobuf.message.Message):
         put: global___PutOperation | None = ...,
         delete: global___DeleteOperation | None = ...,
         incr: global___IncrOperation | None = ...,
+        add: global___AddOperation | None = ...,
+        put_keeping_ttl: global___PutOperation | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "kind", b"kind", "put", b"put"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "key", b"key", "kind", b"kind", "put", b"put"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["get", "put", "delete", "incr"] | None: ...
+    def HasField(self, field_name: typing.Literal["add", b"add", "delete", b"delete", "get", b"get", "incr", b"incr", "kind", b"kind", "put", b"put", "put_keeping_ttl", b"put_keeping_ttl"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add", b"add", "delete", b"delete", "get", b"get", "incr", b"incr", "key", b"key", "kind", b"kind", "put", b"put", "put_keeping_ttl", b"put_keeping_ttl"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["get", "put", "delete", "incr", "add", "put_keeping_ttl"] | None: ...
 
 global___Operation = Operation
 
@@ -1139,6 +1191,43 @@ class IncrOperation(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["by", b"by", "ttl_ms", b"ttl_ms"]) -> None: ...
 
 global___IncrOperation = IncrOperation
+
+@typing.final
+class AddOperation(google.protobuf.message.Message):
+    """An increment with bounds, which require cluster version 6. If the sum would be outside them, the whole call changes
+    nothing, and fails with `bound_exceeded`. It is a separate message, so that an older node refuses it instead of
+    ignoring the bounds.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BY_FIELD_NUMBER: builtins.int
+    TTL_MS_FIELD_NUMBER: builtins.int
+    MIN_FIELD_NUMBER: builtins.int
+    MAX_FIELD_NUMBER: builtins.int
+    by: builtins.int
+    ttl_ms: builtins.int
+    """As in `IncrRequest`."""
+    min: builtins.int
+    """The lowest sum that is allowed."""
+    max: builtins.int
+    """The highest sum that is allowed."""
+    def __init__(
+        self,
+        *,
+        by: builtins.int = ...,
+        ttl_ms: builtins.int = ...,
+        min: builtins.int | None = ...,
+        max: builtins.int | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_max", b"_max", "_min", b"_min", "max", b"max", "min", b"min"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_max", b"_max", "_min", b"_min", "by", b"by", "max", b"max", "min", b"min", "ttl_ms", b"ttl_ms"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_max", b"_max"]) -> typing.Literal["max"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_min", b"_min"]) -> typing.Literal["min"] | None: ...
+
+global___AddOperation = AddOperation
 
 @typing.final
 class TxnResponse(google.protobuf.message.Message):
@@ -1205,9 +1294,20 @@ class SnapshotRequest(google.protobuf.message.Message):
     READING_FIELD_NUMBER: builtins.int
     EXTEND_FIELD_NUMBER: builtins.int
     EARLIER_FIELD_NUMBER: builtins.int
+    TICKET_FIELD_NUMBER: builtins.int
+    CLIENT_FIELD_NUMBER: builtins.int
+    LIMITS_FIELD_NUMBER: builtins.int
     extend: builtins.int
     """Extends the partial snapshot at this timestamp to `reading`. If the response is `partial`, the transaction continues
     at its timestamp, at which `earlier` is unchanged. Otherwise the transaction must restart.
+    """
+    ticket: builtins.bytes
+    """Waits for a *turn* first, during which other writes of the keys that the previous run has read wait. A turn only
+    prevents conflicts, and lasts less than 2 s. The ticket comes from a conflict, or from a response that was `queued`.
+    """
+    client: builtins.int
+    """A random number that identifies the client. Set it with `ticket`. Without a ticket, set it for a function that has
+    conflicted before: it then waits for a turn if its first key is contended.
     """
     @property
     def ranges(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyRange]:
@@ -1221,7 +1321,15 @@ class SnapshotRequest(google.protobuf.message.Message):
 
     @property
     def earlier(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyRange]:
-        """With `extend`: the `reading` of all earlier requests for this snapshot."""
+        """With `extend`: the `reading` of all earlier requests for this snapshot. It matters only if the timestamp must
+        advance, so a client can omit it at first, and repeat the request with it if the response has another timestamp.
+        """
+
+    @property
+    def limits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """With `extend`: how many rows the transaction reads of each range of `reading`, and then of `earlier`. A negative
+        number counts from the end of its range. 0, or no number, means all rows.
+        """
 
     def __init__(
         self,
@@ -1230,8 +1338,11 @@ class SnapshotRequest(google.protobuf.message.Message):
         reading: collections.abc.Iterable[global___KeyRange] | None = ...,
         extend: builtins.int = ...,
         earlier: collections.abc.Iterable[global___KeyRange] | None = ...,
+        ticket: builtins.bytes = ...,
+        client: builtins.int = ...,
+        limits: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["earlier", b"earlier", "extend", b"extend", "ranges", b"ranges", "reading", b"reading"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["client", b"client", "earlier", b"earlier", "extend", b"extend", "limits", b"limits", "ranges", b"ranges", "reading", b"reading", "ticket", b"ticket"]) -> None: ...
 
 global___SnapshotRequest = SnapshotRequest
 
@@ -1241,16 +1352,24 @@ class SnapshotResponse(google.protobuf.message.Message):
 
     AT_FIELD_NUMBER: builtins.int
     PARTIAL_FIELD_NUMBER: builtins.int
+    TICKET_FIELD_NUMBER: builtins.int
+    QUEUED_FIELD_NUMBER: builtins.int
     at: builtins.int
     partial: builtins.bool
     """The timestamp is fresh only for `reading` and `earlier`. Extend the snapshot before reading other keys."""
+    ticket: builtins.bytes
+    """Not empty if the run has a turn, or is queued for one."""
+    queued: builtins.bool
+    """The turn has not come yet, and `at` is 0. Repeat the request with `ticket` at once; it keeps its place."""
     def __init__(
         self,
         *,
         at: builtins.int = ...,
         partial: builtins.bool = ...,
+        ticket: builtins.bytes = ...,
+        queued: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "partial", b"partial"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "partial", b"partial", "queued", b"queued", "ticket", b"ticket"]) -> None: ...
 
 global___SnapshotResponse = SnapshotResponse
 
@@ -1577,10 +1696,13 @@ class ChangesRequest(google.protobuf.message.Message):
     RANGE_FIELD_NUMBER: builtins.int
     AFTER_FIELD_NUMBER: builtins.int
     ONCE_FIELD_NUMBER: builtins.int
+    PREVIOUS_FIELD_NUMBER: builtins.int
     after: builtins.int
     """Streams the changes after this timestamp. 0 means from now on."""
     once: builtins.bool
     """Ends the stream once it has delivered all changes that were acknowledged before the call."""
+    previous: builtins.bool
+    """Sets `Change.previous`. A node without the feature `previous_values` leaves it absent."""
     @property
     def range(self) -> global___KeyRange:
         """The keys to watch; `KeyRange` shows how to select one key. Memory keys are skipped, and a range that has no other
@@ -1593,9 +1715,10 @@ class ChangesRequest(google.protobuf.message.Message):
         range: global___KeyRange | None = ...,
         after: builtins.int = ...,
         once: builtins.bool = ...,
+        previous: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["range", b"range"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "once", b"once", "range", b"range"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "once", b"once", "previous", b"previous", "range", b"range"]) -> None: ...
 
 global___ChangesRequest = ChangesRequest
 
@@ -1631,12 +1754,17 @@ class Change(google.protobuf.message.Message):
     KIND_FIELD_NUMBER: builtins.int
     VALUE_FIELD_NUMBER: builtins.int
     EXPIRES_AT_MS_FIELD_NUMBER: builtins.int
+    PREVIOUS_FIELD_NUMBER: builtins.int
     key: builtins.bytes
     kind: global___ChangeKind.ValueType
     value: builtins.bytes
     """For `CHANGE_KIND_PUT`: the new value."""
     expires_at_ms: builtins.int
     """For `CHANGE_KIND_PUT`: when the key expires, in milliseconds since 1970. 0 means never."""
+    @property
+    def previous(self) -> global___PreviousValue:
+        """Present exactly if the request asked for it."""
+
     def __init__(
         self,
         *,
@@ -1644,10 +1772,216 @@ class Change(google.protobuf.message.Message):
         kind: global___ChangeKind.ValueType = ...,
         value: builtins.bytes = ...,
         expires_at_ms: builtins.int = ...,
+        previous: global___PreviousValue | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["expires_at_ms", b"expires_at_ms", "key", b"key", "kind", b"kind", "value", b"value"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["previous", b"previous"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["expires_at_ms", b"expires_at_ms", "key", b"key", "kind", b"kind", "previous", b"previous", "value", b"value"]) -> None: ...
 
 global___Change = Change
+
+@typing.final
+class PreviousValue(google.protobuf.message.Message):
+    """What a key held directly before a change."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VALUE_FIELD_NUMBER: builtins.int
+    value: builtins.bytes
+    """Absent if the key did not exist, or held a collection."""
+    def __init__(
+        self,
+        *,
+        value: builtins.bytes | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_value", b"_value", "value", b"value"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_value", b"_value", "value", b"value"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_value", b"_value"]) -> typing.Literal["value"] | None: ...
+
+global___PreviousValue = PreviousValue
+
+@typing.final
+class CreateFeedRequest(google.protobuf.message.Message):
+    """The feed has the changes from now on. The user must be allowed to read the prefix, and becomes the feed's owner. If
+    a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `conflict`.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    PREFIX_FIELD_NUMBER: builtins.int
+    KEEP_MS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """1 to 64 of the characters a-z, 0-9, `_`, `.` and `-`."""
+    prefix: builtins.bytes
+    """Empty selects all keys. It must not have memory keys."""
+    keep_ms: builtins.int
+    """How long a change waits for the consumer before the feed breaks: from a minute to 30 days. 0 means a day."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        prefix: builtins.bytes = ...,
+        keep_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["keep_ms", b"keep_ms", "name", b"name", "prefix", b"prefix"]) -> None: ...
+
+global___CreateFeedRequest = CreateFeedRequest
+
+@typing.final
+class Feed(google.protobuf.message.Message):
+    """`position`, `lag_ms` and `held_bytes` are updated every 10 s."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    PREFIX_FIELD_NUMBER: builtins.int
+    KEEP_MS_FIELD_NUMBER: builtins.int
+    OWNER_FIELD_NUMBER: builtins.int
+    STATE_FIELD_NUMBER: builtins.int
+    POSITION_FIELD_NUMBER: builtins.int
+    LAG_MS_FIELD_NUMBER: builtins.int
+    HELD_BYTES_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    prefix: builtins.bytes
+    keep_ms: builtins.int
+    owner: builtins.str
+    """The user who may consume the feed. Empty if there is none."""
+    state: builtins.str
+    """`ready`, `paused` while the owner lacks the permission, or `broken`."""
+    position: builtins.int
+    """All changes up to this timestamp have been consumed."""
+    lag_ms: builtins.int
+    """The age of the position."""
+    held_bytes: builtins.int
+    """The size of the history that is kept only for this feed."""
+    error: builtins.str
+    """Why the feed is paused or broken."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        prefix: builtins.bytes = ...,
+        keep_ms: builtins.int = ...,
+        owner: builtins.str = ...,
+        state: builtins.str = ...,
+        position: builtins.int = ...,
+        lag_ms: builtins.int = ...,
+        held_bytes: builtins.int = ...,
+        error: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "held_bytes", b"held_bytes", "keep_ms", b"keep_ms", "lag_ms", b"lag_ms", "name", b"name", "owner", b"owner", "position", b"position", "prefix", b"prefix", "state", b"state"]) -> None: ...
+
+global___Feed = Feed
+
+@typing.final
+class ListFeedsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___ListFeedsRequest = ListFeedsRequest
+
+@typing.final
+class ListFeedsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FEEDS_FIELD_NUMBER: builtins.int
+    @property
+    def feeds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Feed]: ...
+    def __init__(
+        self,
+        *,
+        feeds: collections.abc.Iterable[global___Feed] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["feeds", b"feeds"]) -> None: ...
+
+global___ListFeedsResponse = ListFeedsResponse
+
+@typing.final
+class DeleteFeedRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+
+global___DeleteFeedRequest = DeleteFeedRequest
+
+@typing.final
+class DeleteFeedResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    EXISTED_FIELD_NUMBER: builtins.int
+    existed: builtins.bool
+    def __init__(
+        self,
+        *,
+        existed: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["existed", b"existed"]) -> None: ...
+
+global___DeleteFeedResponse = DeleteFeedResponse
+
+@typing.final
+class FollowFeedRequest(google.protobuf.message.Message):
+    """The user must own the feed, or have the permission `config`. A feed that cannot deliver every change fails with the
+    reason `feed_broken`. To resume a broken stream, repeat the request.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    PREVIOUS_FIELD_NUMBER: builtins.int
+    ONCE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    previous: builtins.bool
+    """As in `ChangesRequest`."""
+    once: builtins.bool
+    """As in `ChangesRequest`."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        previous: builtins.bool = ...,
+        once: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "once", b"once", "previous", b"previous"]) -> None: ...
+
+global___FollowFeedRequest = FollowFeedRequest
+
+@typing.final
+class FeedBatch(google.protobuf.message.Message):
+    """Whole writes and transactions, in timestamp order. The stream starts with an empty batch, which has no cursor, and
+    sends one at least every 15 s. Pass the cursor of each other batch, in order, as `TxnRequest.advance`.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SETS_FIELD_NUMBER: builtins.int
+    CURSOR_FIELD_NUMBER: builtins.int
+    cursor: builtins.str
+    """Opaque."""
+    @property
+    def sets(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ChangesResponse]:
+        """None of them is a progress report."""
+
+    def __init__(
+        self,
+        *,
+        sets: collections.abc.Iterable[global___ChangesResponse] | None = ...,
+        cursor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "sets", b"sets"]) -> None: ...
+
+global___FeedBatch = FeedBatch
 
 @typing.final
 class GatewaysRequest(google.protobuf.message.Message):
@@ -1674,8 +2008,8 @@ class GatewaysResponse(google.protobuf.message.Message):
     def gateways(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Gateway]: ...
     @property
     def features(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """What the responding node supports. Every node of release 0.5.0 or later has all features in the table, so a client
-        need not check them. Ignore names that you do not know.
+        """What the responding node supports. A feature without a release in the table is in every node since 0.5.0, so a
+        client need not check it. Ignore names that you do not know.
 
         | feature | meaning |
         |---|---|
@@ -1683,6 +2017,9 @@ class GatewaysResponse(google.protobuf.message.Message):
         | `allow_accepted`, `skip_renewal` | the node obeys the fields of that name |
         | `incr_ttl` | the node obeys the `ttl_ms` of an increment |
         | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
+
+        Release 0.6.0 adds `feeds` and `previous_values`.
+        | `add` | since 0.6.0: the node has that method, the operations `add` and `put_keeping_ttl`, and `limits` |
         """
 
     def __init__(

@@ -63,7 +63,7 @@ export interface Error {
   retryable: boolean;
   /** How long to wait before a retry, in milliseconds. 0 if the node has no advice. */
   retryAfterMs: bigint;
-  /** For `conflict`, `not_a_number` and `overflow`: the key, if it is known. */
+  /** For `conflict`, `bound_exceeded`, `not_a_number` and `overflow`: the key, if it is known. */
   key: Buffer;
   /** For the unknown outcome of a transaction: its name, which `nomad txn outcome` accepts. */
   transaction: string;
@@ -76,7 +76,14 @@ export interface Error {
   /** For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole. */
   field: string;
   /** If `Kv.Batch` has refused one operation before it wrote any: the index of that operation, from 0. */
-  operation?: bigint | undefined;
+  operation?:
+    | bigint
+    | undefined;
+  /**
+   * For the `conflict` of an optimistic transaction: pass it to `Snapshot` and `Txn` in the next run, without a backoff.
+   * Empty if that run cannot have a turn.
+   */
+  ticket: Buffer;
 }
 
 function createBaseError(): Error {
@@ -97,6 +104,7 @@ function createBaseError(): Error {
     schema: "",
     field: "",
     operation: undefined,
+    ticket: Buffer.alloc(0),
   };
 }
 
@@ -158,6 +166,9 @@ export const Error: MessageFns<Error> = {
         throw new globalThis.Error("value provided for field message.operation of type uint64 too large");
       }
       writer.uint32(128).uint64(message.operation);
+    }
+    if (message.ticket.length !== 0) {
+      writer.uint32(242).bytes(message.ticket);
     }
     return writer;
   },
@@ -303,6 +314,14 @@ export const Error: MessageFns<Error> = {
             message.operation = reader.uint64() as bigint;
             continue;
           }
+          case 30: {
+            if (tag !== 242) {
+              break;
+            }
+
+            message.ticket = Buffer.from(reader.bytes());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -340,6 +359,7 @@ export const Error: MessageFns<Error> = {
     message.operation = (object.operation !== undefined && object.operation !== null)
       ? BigInt(object.operation)
       : undefined;
+    message.ticket = object.ticket ?? Buffer.alloc(0);
     return message;
   },
 };

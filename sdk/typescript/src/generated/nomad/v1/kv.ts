@@ -26,6 +26,7 @@ export const protobufFileName = "nomad/v1/kv.proto";
  * | GetMany | works, without `at` | works | works | `Row.collection` |
  * | Put, Delete, Batch | works | may be accepted; no conditions | checked | replaces or deletes it |
  * | Incr | works | may be accepted | reason `schema_violation` | an error |
+ * | Add | works | refused with a bound | reason `schema_violation` | an error |
  * | Expire | works | may be accepted | works | works |
  * | Txn | reason `memory_tier` | only reads | checked | `Row.collection` |
  * | Range | see `RangeResponse` | works | works | skipped |
@@ -123,11 +124,11 @@ export interface Row {
 }
 
 /**
- * Selects keys by a prefix, or by bounds. An empty message selects all keys. To select exactly one key, set `start` to
+ * Selects keys by a prefix and by bounds. An empty message selects all keys. To select exactly one key, set `start` to
  * the key, and `end` to the key followed by a zero byte.
  */
 export interface KeyRange {
-  /** Cannot be combined with `start` or `end`. */
+  /** Release 0.5.0 refuses a prefix together with `start` or `end`. */
   prefix: Buffer;
   /** The first key, inclusive. Empty means the lowest key. */
   start: Buffer;
@@ -265,6 +266,12 @@ export interface IncrRequest {
    * With 0, a new counter has the TTL of its class, or does not expire.
    */
   ttlMs: bigint;
+}
+
+export interface AddRequest {
+  key: Buffer;
+  add: AddOperation | undefined;
+  id: WriteId | undefined;
 }
 
 export interface IncrResponse {
@@ -457,6 +464,9 @@ export interface DeletePrefixResponse {
  * A transaction has one of two forms. A conditional transaction has `conditions`, `then` and `otherwise`. An optimistic
  * transaction has `at`, `reads` and `then`: it fails with `conflict` if anything in `reads` has changed or expired
  * since `at`. A key can appear only once in each list of conditions or operations.
+ *
+ * Operations do not belong to the read set, so other writes of their keys are no conflict. Put the most popular key
+ * first in `then`: that key takes no lock.
  */
 export interface TxnRequest {
   conditions: TxnCondition[];
@@ -472,7 +482,19 @@ export interface TxnRequest {
    * With an ID, the node makes one attempt and reports a conflict to the client. Without one, it retries a conditional
    * transaction itself.
    */
-  id: WriteId | undefined;
+  id:
+    | WriteId
+    | undefined;
+  /**
+   * The `cursor` of a `FeedBatch`, which the commit marks as consumed. It cannot be combined with `conditions` or
+   * `otherwise`. Unless the feed is at the start of that batch, the call fails with the reason `feed_moved`.
+   */
+  advance: string;
+  /**
+   * The ticket of the run's turn, from `SnapshotResponse`. The request ends the turn. To end a run without a commit, send
+   * a request with only `at` and the ticket.
+   */
+  ticket: Buffer;
 }
 
 export interface TxnCondition {
@@ -495,6 +517,14 @@ export interface Operation {
   put?: PutOperation | undefined;
   delete?: DeleteOperation | undefined;
   incr?: IncrOperation | undefined;
+  add?:
+    | AddOperation
+    | undefined;
+  /**
+   * Like `put`, but an existing value passes on its expiry time, even if that is "never". `ttl_ms` applies only to a
+   * new key. Requires cluster version 6.
+   */
+  putKeepingTtl?: PutOperation | undefined;
 }
 
 export interface GetOperation {
@@ -512,6 +542,23 @@ export interface IncrOperation {
   by: bigint;
   /** As in `IncrRequest`. */
   ttlMs: bigint;
+}
+
+/**
+ * An increment with bounds, which require cluster version 6. If the sum would be outside them, the whole call changes
+ * nothing, and fails with `bound_exceeded`. It is a separate message, so that an older node refuses it instead of
+ * ignoring the bounds.
+ */
+export interface AddOperation {
+  by: bigint;
+  /** As in `IncrRequest`. */
+  ttlMs: bigint;
+  /** The lowest sum that is allowed. */
+  min?:
+    | bigint
+    | undefined;
+  /** The highest sum that is allowed. */
+  max?: bigint | undefined;
 }
 
 export interface TxnResponse {
@@ -549,14 +596,36 @@ export interface SnapshotRequest {
    * at its timestamp, at which `earlier` is unchanged. Otherwise the transaction must restart.
    */
   extend: bigint;
-  /** With `extend`: the `reading` of all earlier requests for this snapshot. */
+  /**
+   * With `extend`: the `reading` of all earlier requests for this snapshot. It matters only if the timestamp must
+   * advance, so a client can omit it at first, and repeat the request with it if the response has another timestamp.
+   */
   earlier: KeyRange[];
+  /**
+   * Waits for a *turn* first, during which other writes of the keys that the previous run has read wait. A turn only
+   * prevents conflicts, and lasts less than 2 s. The ticket comes from a conflict, or from a response that was `queued`.
+   */
+  ticket: Buffer;
+  /**
+   * A random number that identifies the client. Set it with `ticket`. Without a ticket, set it for a function that has
+   * conflicted before: it then waits for a turn if its first key is contended.
+   */
+  client: bigint;
+  /**
+   * With `extend`: how many rows the transaction reads of each range of `reading`, and then of `earlier`. A negative
+   * number counts from the end of its range. 0, or no number, means all rows.
+   */
+  limits: bigint[];
 }
 
 export interface SnapshotResponse {
   at: bigint;
   /** The timestamp is fresh only for `reading` and `earlier`. Extend the snapshot before reading other keys. */
   partial: boolean;
+  /** Not empty if the run has a turn, or is queued for one. */
+  ticket: Buffer;
+  /** The turn has not come yet, and `at` is 0. Repeat the request with `ticket` at once; it keeps its place. */
+  queued: boolean;
 }
 
 export interface RangeRequest {
@@ -702,6 +771,8 @@ export interface ChangesRequest {
   after: bigint;
   /** Ends the stream once it has delivered all changes that were acknowledged before the call. */
   once: boolean;
+  /** Sets `Change.previous`. A node without the feature `previous_values` leaves it absent. */
+  previous: boolean;
 }
 
 /**
@@ -721,6 +792,84 @@ export interface Change {
   value: Buffer;
   /** For `CHANGE_KIND_PUT`: when the key expires, in milliseconds since 1970. 0 means never. */
   expiresAtMs: bigint;
+  /** Present exactly if the request asked for it. */
+  previous: PreviousValue | undefined;
+}
+
+/** What a key held directly before a change. */
+export interface PreviousValue {
+  /** Absent if the key did not exist, or held a collection. */
+  value?: Buffer | undefined;
+}
+
+/**
+ * The feed has the changes from now on. The user must be allowed to read the prefix, and becomes the feed's owner. If
+ * a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `conflict`.
+ */
+export interface CreateFeedRequest {
+  /** 1 to 64 of the characters a-z, 0-9, `_`, `.` and `-`. */
+  name: string;
+  /** Empty selects all keys. It must not have memory keys. */
+  prefix: Buffer;
+  /** How long a change waits for the consumer before the feed breaks: from a minute to 30 days. 0 means a day. */
+  keepMs: bigint;
+}
+
+/** `position`, `lag_ms` and `held_bytes` are updated every 10 s. */
+export interface Feed {
+  name: string;
+  prefix: Buffer;
+  keepMs: bigint;
+  /** The user who may consume the feed. Empty if there is none. */
+  owner: string;
+  /** `ready`, `paused` while the owner lacks the permission, or `broken`. */
+  state: string;
+  /** All changes up to this timestamp have been consumed. */
+  position: bigint;
+  /** The age of the position. */
+  lagMs: bigint;
+  /** The size of the history that is kept only for this feed. */
+  heldBytes: bigint;
+  /** Why the feed is paused or broken. */
+  error: string;
+}
+
+export interface ListFeedsRequest {
+}
+
+export interface ListFeedsResponse {
+  feeds: Feed[];
+}
+
+export interface DeleteFeedRequest {
+  name: string;
+}
+
+export interface DeleteFeedResponse {
+  existed: boolean;
+}
+
+/**
+ * The user must own the feed, or have the permission `config`. A feed that cannot deliver every change fails with the
+ * reason `feed_broken`. To resume a broken stream, repeat the request.
+ */
+export interface FollowFeedRequest {
+  name: string;
+  /** As in `ChangesRequest`. */
+  previous: boolean;
+  /** As in `ChangesRequest`. */
+  once: boolean;
+}
+
+/**
+ * Whole writes and transactions, in timestamp order. The stream starts with an empty batch, which has no cursor, and
+ * sends one at least every 15 s. Pass the cursor of each other batch, in order, as `TxnRequest.advance`.
+ */
+export interface FeedBatch {
+  /** None of them is a progress report. */
+  sets: ChangesResponse[];
+  /** Opaque. */
+  cursor: string;
 }
 
 export interface GatewaysRequest {
@@ -732,8 +881,8 @@ export interface GatewaysResponse {
   /** The highest timestamp that the node has seen. See `WriteId.first_seen`. */
   seen: bigint;
   /**
-   * What the responding node supports. Every node of release 0.5.0 or later has all features in the table, so a client
-   * need not check them. Ignore names that you do not know.
+   * What the responding node supports. A feature without a release in the table is in every node since 0.5.0, so a
+   * client need not check it. Ignore names that you do not know.
    *
    * | feature | meaning |
    * |---|---|
@@ -741,6 +890,9 @@ export interface GatewaysResponse {
    * | `allow_accepted`, `skip_renewal` | the node obeys the fields of that name |
    * | `incr_ttl` | the node obeys the `ttl_ms` of an increment |
    * | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
+   *
+   * Release 0.6.0 adds `feeds` and `previous_values`.
+   * | `add` | since 0.6.0: the node has that method, the operations `add` and `put_keeping_ttl`, and `limits` |
    */
   features: string[];
 }
@@ -1993,6 +2145,85 @@ export const IncrRequest: MessageFns<IncrRequest> = {
   },
 };
 
+function createBaseAddRequest(): AddRequest {
+  return { key: Buffer.alloc(0), add: undefined, id: undefined };
+}
+
+export const AddRequest: MessageFns<AddRequest> = {
+  encode(message: AddRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key.length !== 0) {
+      writer.uint32(10).bytes(message.key);
+    }
+    if (message.add !== undefined) {
+      AddOperation.encode(message.add, writer.uint32(18).fork()).join();
+    }
+    if (message.id !== undefined) {
+      WriteId.encode(message.id, writer.uint32(26).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): AddRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseAddRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.add = AddOperation.decode(reader, reader.uint32());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.id = WriteId.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<AddRequest>): AddRequest {
+    return AddRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<AddRequest>): AddRequest {
+    const message = createBaseAddRequest();
+    message.key = object.key ?? Buffer.alloc(0);
+    message.add = (object.add !== undefined && object.add !== null) ? AddOperation.fromPartial(object.add) : undefined;
+    message.id = (object.id !== undefined && object.id !== null) ? WriteId.fromPartial(object.id) : undefined;
+    return message;
+  },
+};
+
 function createBaseIncrResponse(): IncrResponse {
   return { value: 0n, ts: 0n, acceptedCopies: 0 };
 }
@@ -3111,7 +3342,16 @@ export const DeletePrefixResponse: MessageFns<DeletePrefixResponse> = {
 };
 
 function createBaseTxnRequest(): TxnRequest {
-  return { conditions: [], then: [], otherwise: [], at: 0n, reads: [], id: undefined };
+  return {
+    conditions: [],
+    then: [],
+    otherwise: [],
+    at: 0n,
+    reads: [],
+    id: undefined,
+    advance: "",
+    ticket: Buffer.alloc(0),
+  };
 }
 
 export const TxnRequest: MessageFns<TxnRequest> = {
@@ -3136,6 +3376,12 @@ export const TxnRequest: MessageFns<TxnRequest> = {
     }
     if (message.id !== undefined) {
       WriteId.encode(message.id, writer.uint32(50).fork()).join();
+    }
+    if (message.advance !== "") {
+      writer.uint32(162).string(message.advance);
+    }
+    if (message.ticket.length !== 0) {
+      writer.uint32(242).bytes(message.ticket);
     }
     return writer;
   },
@@ -3201,6 +3447,22 @@ export const TxnRequest: MessageFns<TxnRequest> = {
             message.id = WriteId.decode(reader, reader.uint32());
             continue;
           }
+          case 20: {
+            if (tag !== 162) {
+              break;
+            }
+
+            message.advance = reader.string();
+            continue;
+          }
+          case 30: {
+            if (tag !== 242) {
+              break;
+            }
+
+            message.ticket = Buffer.from(reader.bytes());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3224,6 +3486,8 @@ export const TxnRequest: MessageFns<TxnRequest> = {
     message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
     message.reads = object.reads?.map((e) => Read.fromPartial(e)) || [];
     message.id = (object.id !== undefined && object.id !== null) ? WriteId.fromPartial(object.id) : undefined;
+    message.advance = object.advance ?? "";
+    message.ticket = object.ticket ?? Buffer.alloc(0);
     return message;
   },
 };
@@ -3367,7 +3631,15 @@ export const Read: MessageFns<Read> = {
 };
 
 function createBaseOperation(): Operation {
-  return { key: Buffer.alloc(0), get: undefined, put: undefined, delete: undefined, incr: undefined };
+  return {
+    key: Buffer.alloc(0),
+    get: undefined,
+    put: undefined,
+    delete: undefined,
+    incr: undefined,
+    add: undefined,
+    putKeepingTtl: undefined,
+  };
 }
 
 export const Operation: MessageFns<Operation> = {
@@ -3386,6 +3658,12 @@ export const Operation: MessageFns<Operation> = {
     }
     if (message.incr !== undefined) {
       IncrOperation.encode(message.incr, writer.uint32(42).fork()).join();
+    }
+    if (message.add !== undefined) {
+      AddOperation.encode(message.add, writer.uint32(50).fork()).join();
+    }
+    if (message.putKeepingTtl !== undefined) {
+      PutOperation.encode(message.putKeepingTtl, writer.uint32(58).fork()).join();
     }
     return writer;
   },
@@ -3443,6 +3721,22 @@ export const Operation: MessageFns<Operation> = {
             message.incr = IncrOperation.decode(reader, reader.uint32());
             continue;
           }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.add = AddOperation.decode(reader, reader.uint32());
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.putKeepingTtl = PutOperation.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3468,6 +3762,10 @@ export const Operation: MessageFns<Operation> = {
       : undefined;
     message.incr = (object.incr !== undefined && object.incr !== null)
       ? IncrOperation.fromPartial(object.incr)
+      : undefined;
+    message.add = (object.add !== undefined && object.add !== null) ? AddOperation.fromPartial(object.add) : undefined;
+    message.putKeepingTtl = (object.putKeepingTtl !== undefined && object.putKeepingTtl !== null)
+      ? PutOperation.fromPartial(object.putKeepingTtl)
       : undefined;
     return message;
   },
@@ -3702,6 +4000,109 @@ export const IncrOperation: MessageFns<IncrOperation> = {
   },
 };
 
+function createBaseAddOperation(): AddOperation {
+  return { by: 0n, ttlMs: 0n, min: undefined, max: undefined };
+}
+
+export const AddOperation: MessageFns<AddOperation> = {
+  encode(message: AddOperation, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.by !== 0n) {
+      if (BigInt.asIntN(64, message.by) !== message.by) {
+        throw new globalThis.Error("value provided for field message.by of type sint64 too large");
+      }
+      writer.uint32(8).sint64(message.by);
+    }
+    if (message.ttlMs !== 0n) {
+      if (BigInt.asUintN(64, message.ttlMs) !== message.ttlMs) {
+        throw new globalThis.Error("value provided for field message.ttlMs of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.ttlMs);
+    }
+    if (message.min !== undefined) {
+      if (BigInt.asIntN(64, message.min) !== message.min) {
+        throw new globalThis.Error("value provided for field message.min of type sint64 too large");
+      }
+      writer.uint32(24).sint64(message.min);
+    }
+    if (message.max !== undefined) {
+      if (BigInt.asIntN(64, message.max) !== message.max) {
+        throw new globalThis.Error("value provided for field message.max of type sint64 too large");
+      }
+      writer.uint32(32).sint64(message.max);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): AddOperation {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseAddOperation();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.by = reader.sint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.ttlMs = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.min = reader.sint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.max = reader.sint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<AddOperation>): AddOperation {
+    return AddOperation.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<AddOperation>): AddOperation {
+    const message = createBaseAddOperation();
+    message.by = (object.by !== undefined && object.by !== null) ? BigInt(object.by) : 0n;
+    message.ttlMs = (object.ttlMs !== undefined && object.ttlMs !== null) ? BigInt(object.ttlMs) : 0n;
+    message.min = (object.min !== undefined && object.min !== null) ? BigInt(object.min) : undefined;
+    message.max = (object.max !== undefined && object.max !== null) ? BigInt(object.max) : undefined;
+    return message;
+  },
+};
+
 function createBaseTxnResponse(): TxnResponse {
   return { done: false, ts: 0n, results: [], resultsMissing: false };
 }
@@ -3879,7 +4280,7 @@ export const OperationResult: MessageFns<OperationResult> = {
 };
 
 function createBaseSnapshotRequest(): SnapshotRequest {
-  return { ranges: [], reading: [], extend: 0n, earlier: [] };
+  return { ranges: [], reading: [], extend: 0n, earlier: [], ticket: Buffer.alloc(0), client: 0n, limits: [] };
 }
 
 export const SnapshotRequest: MessageFns<SnapshotRequest> = {
@@ -3898,6 +4299,25 @@ export const SnapshotRequest: MessageFns<SnapshotRequest> = {
     }
     for (const v of message.earlier) {
       KeyRange.encode(v!, writer.uint32(34).fork()).join();
+    }
+    if (message.ticket.length !== 0) {
+      writer.uint32(42).bytes(message.ticket);
+    }
+    if (message.client !== 0n) {
+      if (BigInt.asUintN(64, message.client) !== message.client) {
+        throw new globalThis.Error("value provided for field message.client of type fixed64 too large");
+      }
+      writer.uint32(49).fixed64(message.client);
+    }
+    if (message.limits.length !== 0) {
+      writer.uint32(82).fork();
+      for (const v of message.limits) {
+        if (BigInt.asIntN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field limits of type sint64 is too large");
+        }
+        writer.sint64(v);
+      }
+      writer.join();
     }
     return writer;
   },
@@ -3947,6 +4367,40 @@ export const SnapshotRequest: MessageFns<SnapshotRequest> = {
             message.earlier.push(KeyRange.decode(reader, reader.uint32()));
             continue;
           }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.ticket = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 6: {
+            if (tag !== 49) {
+              break;
+            }
+
+            message.client = reader.fixed64() as bigint;
+            continue;
+          }
+          case 10: {
+            if (tag === 80) {
+              message.limits.push(reader.sint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 82) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.limits.push(reader.sint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3968,12 +4422,15 @@ export const SnapshotRequest: MessageFns<SnapshotRequest> = {
     message.reading = object.reading?.map((e) => KeyRange.fromPartial(e)) || [];
     message.extend = (object.extend !== undefined && object.extend !== null) ? BigInt(object.extend) : 0n;
     message.earlier = object.earlier?.map((e) => KeyRange.fromPartial(e)) || [];
+    message.ticket = object.ticket ?? Buffer.alloc(0);
+    message.client = (object.client !== undefined && object.client !== null) ? BigInt(object.client) : 0n;
+    message.limits = object.limits?.map((e) => BigInt(e)) || [];
     return message;
   },
 };
 
 function createBaseSnapshotResponse(): SnapshotResponse {
-  return { at: 0n, partial: false };
+  return { at: 0n, partial: false, ticket: Buffer.alloc(0), queued: false };
 }
 
 export const SnapshotResponse: MessageFns<SnapshotResponse> = {
@@ -3986,6 +4443,12 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
     }
     if (message.partial !== false) {
       writer.uint32(16).bool(message.partial);
+    }
+    if (message.ticket.length !== 0) {
+      writer.uint32(26).bytes(message.ticket);
+    }
+    if (message.queued !== false) {
+      writer.uint32(32).bool(message.queued);
     }
     return writer;
   },
@@ -4019,6 +4482,22 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
             message.partial = reader.bool();
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.ticket = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.queued = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4038,6 +4517,8 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
     const message = createBaseSnapshotResponse();
     message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
     message.partial = object.partial ?? false;
+    message.ticket = object.ticket ?? Buffer.alloc(0);
+    message.queued = object.queued ?? false;
     return message;
   },
 };
@@ -5008,7 +5489,7 @@ export const GraphWriteResponse: MessageFns<GraphWriteResponse> = {
 };
 
 function createBaseChangesRequest(): ChangesRequest {
-  return { range: undefined, after: 0n, once: false };
+  return { range: undefined, after: 0n, once: false, previous: false };
 }
 
 export const ChangesRequest: MessageFns<ChangesRequest> = {
@@ -5024,6 +5505,9 @@ export const ChangesRequest: MessageFns<ChangesRequest> = {
     }
     if (message.once !== false) {
       writer.uint32(24).bool(message.once);
+    }
+    if (message.previous !== false) {
+      writer.uint32(32).bool(message.previous);
     }
     return writer;
   },
@@ -5065,6 +5549,14 @@ export const ChangesRequest: MessageFns<ChangesRequest> = {
             message.once = reader.bool();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.previous = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5087,6 +5579,7 @@ export const ChangesRequest: MessageFns<ChangesRequest> = {
       : undefined;
     message.after = (object.after !== undefined && object.after !== null) ? BigInt(object.after) : 0n;
     message.once = object.once ?? false;
+    message.previous = object.previous ?? false;
     return message;
   },
 };
@@ -5162,7 +5655,7 @@ export const ChangesResponse: MessageFns<ChangesResponse> = {
 };
 
 function createBaseChange(): Change {
-  return { key: Buffer.alloc(0), kind: 0, value: Buffer.alloc(0), expiresAtMs: 0n };
+  return { key: Buffer.alloc(0), kind: 0, value: Buffer.alloc(0), expiresAtMs: 0n, previous: undefined };
 }
 
 export const Change: MessageFns<Change> = {
@@ -5181,6 +5674,9 @@ export const Change: MessageFns<Change> = {
         throw new globalThis.Error("value provided for field message.expiresAtMs of type uint64 too large");
       }
       writer.uint32(32).uint64(message.expiresAtMs);
+    }
+    if (message.previous !== undefined) {
+      PreviousValue.encode(message.previous, writer.uint32(42).fork()).join();
     }
     return writer;
   },
@@ -5230,6 +5726,14 @@ export const Change: MessageFns<Change> = {
             message.expiresAtMs = reader.uint64() as bigint;
             continue;
           }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.previous = PreviousValue.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5253,6 +5757,673 @@ export const Change: MessageFns<Change> = {
     message.expiresAtMs = (object.expiresAtMs !== undefined && object.expiresAtMs !== null)
       ? BigInt(object.expiresAtMs)
       : 0n;
+    message.previous = (object.previous !== undefined && object.previous !== null)
+      ? PreviousValue.fromPartial(object.previous)
+      : undefined;
+    return message;
+  },
+};
+
+function createBasePreviousValue(): PreviousValue {
+  return { value: undefined };
+}
+
+export const PreviousValue: MessageFns<PreviousValue> = {
+  encode(message: PreviousValue, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.value !== undefined) {
+      writer.uint32(10).bytes(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PreviousValue {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePreviousValue();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.value = Buffer.from(reader.bytes());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PreviousValue>): PreviousValue {
+    return PreviousValue.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PreviousValue>): PreviousValue {
+    const message = createBasePreviousValue();
+    message.value = object.value ?? undefined;
+    return message;
+  },
+};
+
+function createBaseCreateFeedRequest(): CreateFeedRequest {
+  return { name: "", prefix: Buffer.alloc(0), keepMs: 0n };
+}
+
+export const CreateFeedRequest: MessageFns<CreateFeedRequest> = {
+  encode(message: CreateFeedRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    if (message.prefix.length !== 0) {
+      writer.uint32(18).bytes(message.prefix);
+    }
+    if (message.keepMs !== 0n) {
+      if (BigInt.asUintN(64, message.keepMs) !== message.keepMs) {
+        throw new globalThis.Error("value provided for field message.keepMs of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.keepMs);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): CreateFeedRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseCreateFeedRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.prefix = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.keepMs = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<CreateFeedRequest>): CreateFeedRequest {
+    return CreateFeedRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<CreateFeedRequest>): CreateFeedRequest {
+    const message = createBaseCreateFeedRequest();
+    message.name = object.name ?? "";
+    message.prefix = object.prefix ?? Buffer.alloc(0);
+    message.keepMs = (object.keepMs !== undefined && object.keepMs !== null) ? BigInt(object.keepMs) : 0n;
+    return message;
+  },
+};
+
+function createBaseFeed(): Feed {
+  return {
+    name: "",
+    prefix: Buffer.alloc(0),
+    keepMs: 0n,
+    owner: "",
+    state: "",
+    position: 0n,
+    lagMs: 0n,
+    heldBytes: 0n,
+    error: "",
+  };
+}
+
+export const Feed: MessageFns<Feed> = {
+  encode(message: Feed, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    if (message.prefix.length !== 0) {
+      writer.uint32(18).bytes(message.prefix);
+    }
+    if (message.keepMs !== 0n) {
+      if (BigInt.asUintN(64, message.keepMs) !== message.keepMs) {
+        throw new globalThis.Error("value provided for field message.keepMs of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.keepMs);
+    }
+    if (message.owner !== "") {
+      writer.uint32(34).string(message.owner);
+    }
+    if (message.state !== "") {
+      writer.uint32(42).string(message.state);
+    }
+    if (message.position !== 0n) {
+      if (BigInt.asUintN(64, message.position) !== message.position) {
+        throw new globalThis.Error("value provided for field message.position of type uint64 too large");
+      }
+      writer.uint32(48).uint64(message.position);
+    }
+    if (message.lagMs !== 0n) {
+      if (BigInt.asUintN(64, message.lagMs) !== message.lagMs) {
+        throw new globalThis.Error("value provided for field message.lagMs of type uint64 too large");
+      }
+      writer.uint32(56).uint64(message.lagMs);
+    }
+    if (message.heldBytes !== 0n) {
+      if (BigInt.asUintN(64, message.heldBytes) !== message.heldBytes) {
+        throw new globalThis.Error("value provided for field message.heldBytes of type uint64 too large");
+      }
+      writer.uint32(64).uint64(message.heldBytes);
+    }
+    if (message.error !== "") {
+      writer.uint32(74).string(message.error);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Feed {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFeed();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.prefix = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.keepMs = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.owner = reader.string();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.state = reader.string();
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.position = reader.uint64() as bigint;
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.lagMs = reader.uint64() as bigint;
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.heldBytes = reader.uint64() as bigint;
+            continue;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.error = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Feed>): Feed {
+    return Feed.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Feed>): Feed {
+    const message = createBaseFeed();
+    message.name = object.name ?? "";
+    message.prefix = object.prefix ?? Buffer.alloc(0);
+    message.keepMs = (object.keepMs !== undefined && object.keepMs !== null) ? BigInt(object.keepMs) : 0n;
+    message.owner = object.owner ?? "";
+    message.state = object.state ?? "";
+    message.position = (object.position !== undefined && object.position !== null) ? BigInt(object.position) : 0n;
+    message.lagMs = (object.lagMs !== undefined && object.lagMs !== null) ? BigInt(object.lagMs) : 0n;
+    message.heldBytes = (object.heldBytes !== undefined && object.heldBytes !== null) ? BigInt(object.heldBytes) : 0n;
+    message.error = object.error ?? "";
+    return message;
+  },
+};
+
+function createBaseListFeedsRequest(): ListFeedsRequest {
+  return {};
+}
+
+export const ListFeedsRequest: MessageFns<ListFeedsRequest> = {
+  encode(_: ListFeedsRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ListFeedsRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseListFeedsRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ListFeedsRequest>): ListFeedsRequest {
+    return ListFeedsRequest.fromPartial(base ?? {});
+  },
+  fromPartial(_: DeepPartial<ListFeedsRequest>): ListFeedsRequest {
+    const message = createBaseListFeedsRequest();
+    return message;
+  },
+};
+
+function createBaseListFeedsResponse(): ListFeedsResponse {
+  return { feeds: [] };
+}
+
+export const ListFeedsResponse: MessageFns<ListFeedsResponse> = {
+  encode(message: ListFeedsResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.feeds) {
+      Feed.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ListFeedsResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseListFeedsResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.feeds.push(Feed.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ListFeedsResponse>): ListFeedsResponse {
+    return ListFeedsResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ListFeedsResponse>): ListFeedsResponse {
+    const message = createBaseListFeedsResponse();
+    message.feeds = object.feeds?.map((e) => Feed.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseDeleteFeedRequest(): DeleteFeedRequest {
+  return { name: "" };
+}
+
+export const DeleteFeedRequest: MessageFns<DeleteFeedRequest> = {
+  encode(message: DeleteFeedRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): DeleteFeedRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseDeleteFeedRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<DeleteFeedRequest>): DeleteFeedRequest {
+    return DeleteFeedRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<DeleteFeedRequest>): DeleteFeedRequest {
+    const message = createBaseDeleteFeedRequest();
+    message.name = object.name ?? "";
+    return message;
+  },
+};
+
+function createBaseDeleteFeedResponse(): DeleteFeedResponse {
+  return { existed: false };
+}
+
+export const DeleteFeedResponse: MessageFns<DeleteFeedResponse> = {
+  encode(message: DeleteFeedResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.existed !== false) {
+      writer.uint32(8).bool(message.existed);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): DeleteFeedResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseDeleteFeedResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.existed = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<DeleteFeedResponse>): DeleteFeedResponse {
+    return DeleteFeedResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<DeleteFeedResponse>): DeleteFeedResponse {
+    const message = createBaseDeleteFeedResponse();
+    message.existed = object.existed ?? false;
+    return message;
+  },
+};
+
+function createBaseFollowFeedRequest(): FollowFeedRequest {
+  return { name: "", previous: false, once: false };
+}
+
+export const FollowFeedRequest: MessageFns<FollowFeedRequest> = {
+  encode(message: FollowFeedRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    if (message.previous !== false) {
+      writer.uint32(16).bool(message.previous);
+    }
+    if (message.once !== false) {
+      writer.uint32(24).bool(message.once);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FollowFeedRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFollowFeedRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.previous = reader.bool();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.once = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FollowFeedRequest>): FollowFeedRequest {
+    return FollowFeedRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FollowFeedRequest>): FollowFeedRequest {
+    const message = createBaseFollowFeedRequest();
+    message.name = object.name ?? "";
+    message.previous = object.previous ?? false;
+    message.once = object.once ?? false;
+    return message;
+  },
+};
+
+function createBaseFeedBatch(): FeedBatch {
+  return { sets: [], cursor: "" };
+}
+
+export const FeedBatch: MessageFns<FeedBatch> = {
+  encode(message: FeedBatch, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.sets) {
+      ChangesResponse.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.cursor !== "") {
+      writer.uint32(18).string(message.cursor);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FeedBatch {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFeedBatch();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.sets.push(ChangesResponse.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.cursor = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FeedBatch>): FeedBatch {
+    return FeedBatch.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FeedBatch>): FeedBatch {
+    const message = createBaseFeedBatch();
+    message.sets = object.sets?.map((e) => ChangesResponse.fromPartial(e)) || [];
+    message.cursor = object.cursor ?? "";
     return message;
   },
 };
@@ -5526,6 +6697,16 @@ export const KvService = {
     responseSerialize: (value: IncrResponse): Buffer => Buffer.from(IncrResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): IncrResponse => IncrResponse.decode(value),
   },
+  /** Like `Incr`, with bounds. */
+  add: {
+    path: "/nomad.v1.Kv/Add" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: AddRequest): Buffer => Buffer.from(AddRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): AddRequest => AddRequest.decode(value),
+    responseSerialize: (value: IncrResponse): Buffer => Buffer.from(IncrResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): IncrResponse => IncrResponse.decode(value),
+  },
   /** Changes or removes the time to live of one key, and keeps its value. */
   expire: {
     path: "/nomad.v1.Kv/Expire" as const,
@@ -5637,6 +6818,46 @@ export const KvService = {
     responseSerialize: (value: ChangesResponse): Buffer => Buffer.from(ChangesResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ChangesResponse => ChangesResponse.decode(value),
   },
+  /** Creates a feed: a prefix with a stored position, whose changes wait for their consumer. It is safe to repeat. */
+  createFeed: {
+    path: "/nomad.v1.Kv/CreateFeed" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: CreateFeedRequest): Buffer => Buffer.from(CreateFeedRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): CreateFeedRequest => CreateFeedRequest.decode(value),
+    responseSerialize: (value: Feed): Buffer => Buffer.from(Feed.encode(value).finish()),
+    responseDeserialize: (value: Buffer): Feed => Feed.decode(value),
+  },
+  /** Lists the feeds whose keys the user is allowed to read. */
+  listFeeds: {
+    path: "/nomad.v1.Kv/ListFeeds" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: ListFeedsRequest): Buffer => Buffer.from(ListFeedsRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ListFeedsRequest => ListFeedsRequest.decode(value),
+    responseSerialize: (value: ListFeedsResponse): Buffer => Buffer.from(ListFeedsResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ListFeedsResponse => ListFeedsResponse.decode(value),
+  },
+  /** Removes a feed, and releases its history. */
+  deleteFeed: {
+    path: "/nomad.v1.Kv/DeleteFeed" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: DeleteFeedRequest): Buffer => Buffer.from(DeleteFeedRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): DeleteFeedRequest => DeleteFeedRequest.decode(value),
+    responseSerialize: (value: DeleteFeedResponse): Buffer => Buffer.from(DeleteFeedResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): DeleteFeedResponse => DeleteFeedResponse.decode(value),
+  },
+  /** Streams the changes of a feed, from its stored position. */
+  followFeed: {
+    path: "/nomad.v1.Kv/FollowFeed" as const,
+    requestStream: false as const,
+    responseStream: true as const,
+    requestSerialize: (value: FollowFeedRequest): Buffer => Buffer.from(FollowFeedRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): FollowFeedRequest => FollowFeedRequest.decode(value),
+    responseSerialize: (value: FeedBatch): Buffer => Buffer.from(FeedBatch.encode(value).finish()),
+    responseDeserialize: (value: Buffer): FeedBatch => FeedBatch.decode(value),
+  },
   /** Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum. */
   gateways: {
     path: "/nomad.v1.Kv/Gateways" as const,
@@ -5660,6 +6881,8 @@ export interface KvServer extends UntypedServiceImplementation {
   delete: handleUnaryCall<DeleteRequest, DeleteResponse>;
   /** Adds to the decimal integer that a key holds. A missing key counts as 0. */
   incr: handleUnaryCall<IncrRequest, IncrResponse>;
+  /** Like `Incr`, with bounds. */
+  add: handleUnaryCall<AddRequest, IncrResponse>;
   /** Changes or removes the time to live of one key, and keeps its value. */
   expire: handleUnaryCall<ExpireRequest, ExpireResponse>;
   /** Writes and deletes many keys of any kind, not atomically. */
@@ -5682,6 +6905,14 @@ export interface KvServer extends UntypedServiceImplementation {
   graphWrite: handleUnaryCall<GraphWriteRequest, GraphWriteResponse>;
   /** Streams the changes to a key range, in timestamp order. */
   changes: handleServerStreamingCall<ChangesRequest, ChangesResponse>;
+  /** Creates a feed: a prefix with a stored position, whose changes wait for their consumer. It is safe to repeat. */
+  createFeed: handleUnaryCall<CreateFeedRequest, Feed>;
+  /** Lists the feeds whose keys the user is allowed to read. */
+  listFeeds: handleUnaryCall<ListFeedsRequest, ListFeedsResponse>;
+  /** Removes a feed, and releases its history. */
+  deleteFeed: handleUnaryCall<DeleteFeedRequest, DeleteFeedResponse>;
+  /** Streams the changes of a feed, from its stored position. */
+  followFeed: handleServerStreamingCall<FollowFeedRequest, FeedBatch>;
   /** Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum. */
   gateways: handleUnaryCall<GatewaysRequest, GatewaysResponse>;
 }

@@ -45,6 +45,16 @@ var (
 	ErrLeaseLost       = errors.New("nodenomad: the lock or registration is lost")
 )
 
+// These errors say more about an error that matches [ErrInvalid].
+var (
+	// ErrFeedBroken means that a feed was removed, or can no longer deliver every change.
+	ErrFeedBroken = errors.New("nodenomad: the feed is broken")
+	// ErrFeedMoved means that a feed is not at the start of a batch, so nothing was written. Follow the feed again.
+	ErrFeedMoved = errors.New("nodenomad: the feed has moved")
+)
+
+var feedErrors = map[string]error{"feed_broken": ErrFeedBroken, "feed_moved": ErrFeedMoved}
+
 var kinds = map[codes.Code]error{
 	codes.Aborted:            ErrConflict,
 	codes.OutOfRange:         ErrTooOld,
@@ -115,7 +125,8 @@ func (e *Error) Is(target error) bool {
 	if e.OutcomeUnknown {
 		return target == ErrUnknownOutcome || e.incomplete && target == ErrIncompleteBatch
 	}
-	return target == e.kind || target == ErrBoundExceeded && e.Code == "bound_exceeded"
+	return target == e.kind || target == ErrBoundExceeded && e.Code == "bound_exceeded" ||
+		target != nil && target == feedErrors[e.Reason]
 }
 
 // As provides a [*SchemaViolationError] or a [*DuplicateError] to [errors.As], if nothing has changed.

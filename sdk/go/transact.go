@@ -81,7 +81,7 @@ func (c *Client) Transact(
 		if bodyErr != nil && !needsNewSnapshot(err) {
 			return 0, bodyErr
 		}
-		if err == nil && len(request.Then) == 0 {
+		if err == nil && len(request.Then) == 0 && request.Advance == "" {
 			return Timestamp(request.At), nil
 		}
 		if err == nil {
@@ -124,6 +124,8 @@ type Tx struct {
 	partial bool
 	named   []reading
 	isNamed map[reading]bool
+	// advance is the cursor of a feed's batch.
+	advance string
 	// err is the first failure. Once it is set, every method returns it.
 	err error
 }
@@ -421,7 +423,7 @@ func (tx *Tx) finish() (*pb.TxnRequest, error) {
 		return nil, tx.err
 	}
 	tx.err = invalid("the transaction has ended")
-	request := &pb.TxnRequest{At: uint64(tx.at)}
+	request := &pb.TxnRequest{At: uint64(tx.at), Advance: tx.advance}
 	if tx.firstAdded != "" {
 		request.Then = append(request.Then, tx.writes[tx.firstAdded])
 	}

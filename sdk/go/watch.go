@@ -3,6 +3,7 @@
 package nodenomad
 
 import (
+	"cmp"
 	"context"
 	"iter"
 	"time"
@@ -31,6 +32,8 @@ type Change struct {
 	Value []byte
 	// ExpiresAt is the expiry time of a put, or the zero time.
 	ExpiresAt time.Time
+	// Previous is the value before the change. It is nil without [WithPrevious], or if the key held no plain value.
+	Previous []byte
 }
 
 // ChangeKind says what happened to a key.
@@ -59,13 +62,14 @@ func (k ChangeKind) String() string {
 	return "unknown"
 }
 
-// WatchOption configures [Client.Watch].
+// WatchOption configures [Client.Watch] or [Client.Follow].
 type WatchOption func(*watch)
 
 type watch struct {
 	after    Timestamp
 	once     bool
 	progress bool
+	previous bool
 }
 
 // After starts a watch with the first change after a timestamp. By default, a watch starts when its loop does.
@@ -77,6 +81,9 @@ func UntilCaughtUp() WatchOption { return func(w *watch) { w.once = true } }
 // ReportProgress also delivers events without changes. They say that all changes up to their timestamp have been
 // delivered, and keep a saved position within the cluster's history while the keys are idle.
 func ReportProgress() WatchOption { return func(w *watch) { w.progress = true } }
+
+// WithPrevious sets [Change.Previous], which costs the node a read for each event.
+func WithPrevious() WatchOption { return func(w *watch) { w.previous = true } }
 
 // Watch iterates over the changes to a key range, in timestamp order. It resumes a broken stream without gaps or
 // duplicates. It fails with [ErrTooOld] if the cluster no longer retains the next change, and with [ErrUnavailable] if
@@ -92,28 +99,38 @@ func (c *Client) Watch(ctx context.Context, keys KeyRange, options ...WatchOptio
 		ctx, end := c.settings.hooks.call(ctx, "Watch")
 		var err error
 		defer func() { end(err) }()
+		var unsupported error
 		err = stream[pb.ChangesResponse]{
 			method:    "Changes",
 			position:  func() uint64 { return uint64(w.after) },
 			heartbeat: progressInterval,
 			endless:   !w.once,
 			open: func(ctx context.Context, kv services) (grpc.ServerStreamingClient[pb.ChangesResponse], error) {
-				return kv.Changes(ctx, &pb.ChangesRequest{Range: keys.proto(), After: uint64(w.after), Once: w.once})
+				request := &pb.ChangesRequest{Range: keys.proto(), After: uint64(w.after), Once: w.once, Previous: w.previous}
+				return kv.Changes(ctx, request)
 			},
 			handle: func(message *pb.ChangesResponse) bool {
 				w.after = max(w.after, Timestamp(message.Ts))
 				if len(message.Changes) == 0 {
 					return !w.progress || yield(Event{Timestamp: w.after}, nil)
 				}
-				changes := make([]Change, len(message.Changes))
-				for i, c := range message.Changes {
-					changes[i] = Change{string(c.Key), ChangeKind(c.Kind), c.Value, expiryFrom(c.ExpiresAtMs)}
+				if w.previous && message.Changes[0].Previous == nil {
+					unsupported = &Error{Message: "previous values need nodes of release 0.6.0 or later", kind: ErrUnsupported}
+					return false
 				}
-				return yield(Event{Timestamp(message.Ts), changes}, nil)
+				return yield(eventFrom(message), nil)
 			},
 		}.run(ctx, c)
-		if err != nil {
+		if err = cmp.Or(err, unsupported); err != nil {
 			yield(Event{}, err)
 		}
 	}
+}
+
+func eventFrom(message *pb.ChangesResponse) Event {
+	changes := make([]Change, len(message.Changes))
+	for i, c := range message.Changes {
+		changes[i] = Change{string(c.Key), ChangeKind(c.Kind), c.Value, expiryFrom(c.ExpiresAtMs), c.Previous.GetValue()}
+	}
+	return Event{Timestamp(message.Ts), changes}
 }

@@ -29,6 +29,8 @@ ERROR_TYPES = {
     nn.SchemaViolationError: "schema_violation",
     nn.DuplicateValueError: "duplicate",
     nn.LeaseLostError: "lock_lost",
+    nn.FeedBrokenError: "feed_broken",
+    nn.FeedMovedError: "feed_moved",
     nn.BoundExceededError: "bound_exceeded",
 }
 
@@ -146,10 +148,15 @@ def holder_json(holder: nn.Holder | None) -> Json:
     return {"holder": holder and {"id": holder.id, "token": str(holder.token), "value": text(holder.value)}}
 
 
+def change_json(change: nn.Change) -> Json:
+    previous = None if change.previous is None else text(change.previous)
+    return {"key": text(change.key), "kind": change.kind, "value": text(change.value), "previous": previous}
+
+
 def changes_json(item: nn.Event | nn.Message | nn.Gap | nn.Holder | None) -> list[Json]:
     match item:
         case nn.Event(ts, changes):
-            return [{"key": text(c.key), "kind": c.kind, "value": text(c.value), "ts": str(ts)} for c in changes]
+            return [{**change_json(change), "ts": str(ts)} for change in changes]
         case nn.Message(channel, data, pattern):
             return [{"channel": text(channel), "message": text(data), "pattern": text(pattern or b"")}]
         case nn.Gap():
@@ -226,6 +233,33 @@ async def transaction(client: Client, leases: Leases, body: list[Json]) -> Json:
         return {"results": results, "runs": runs, "ts": str(txn.committed_at)}
     except (nn.Error, RuntimeError) as error:
         return {"error": error_json(error), "runs": runs}
+
+
+async def commit_batch(client: Client, leases: Leases, batch: nn.FeedBatch, body: list[Json] | None) -> None:
+    runs = 0
+
+    async def closure(txn: nn.Transaction | aio.Transaction) -> None:
+        nonlocal runs
+        runs += 1
+        txn.advance(batch)
+        for step in body or ():
+            await transaction_step(client, leases, txn, step, runs == 1)
+
+    if body is None:
+        await done(client.advance(batch))
+    elif isinstance(client, aio.Client):
+        await client.transaction(closure)
+    else:
+        client.transaction(lambda txn: run(closure(txn)))
+
+
+async def consume(client: Client, leases: Leases, request: Json) -> list[Json]:
+    changes: list[Json] = []
+    for batch in await collect(client.follow(request["feed"], once=True, previous=request.get("previous", False))):
+        for _ in range(request["commits"]):
+            await commit_batch(client, leases, batch, request.get("body"))
+        changes += (change for event in batch.events for change in changes_json(event))
+    return changes
 
 
 async def update(client: Client, key: bytes, request: Json) -> nn.UpdateResult:
@@ -366,6 +400,20 @@ async def call(client: Client, leases: Leases, request: Json) -> Json:
             return {"done": txn.done, "ts": str(txn.ts), "results": results}
         case "transaction":
             return await transaction(client, leases, request["body"])
+        case "create_feed":
+            await done(
+                client.create_feed(request["feed"], prefix=raw(request["prefix"]), keep=seconds(request, "keep_ms"))
+            )
+            return {}
+        case "find_feed":
+            feed = next((feed for feed in await done(client.feeds()) if feed.name == request["feed"]), None)
+            return {
+                "feed": feed and {"prefix": text(feed.prefix), "keep_ms": int(feed.keep * 1000), "state": feed.state}
+            }
+        case "delete_feed":
+            return {"existed": await done(client.delete_feed(request["feed"]))}
+        case "consume":
+            return {"changes": await consume(client, leases, request)}
         case "batch":
             batch = client.batch(**{name: request[name] for name in ["group_size"] if name in request})
             for step in request["operations"]:
@@ -394,7 +442,7 @@ def open_stream(client: Client, request: Json) -> Any:
         case _ if "key" in request:
             return client.watch_key(raw(request["key"]), after=after)
         case _:
-            return client.watch(**bounds(request), after=after)
+            return client.watch(**bounds(request), after=after, previous=request.get("previous", False))
 
 
 class Runner:

@@ -121,6 +121,8 @@ class Scenario:
         request = {"client": "main", **step}
         if step["op"] != "connect" and {"op": "close", "client": request["client"]} not in self._closers:
             self._check({"op": "connect", "client": request["client"]})
+        if "feed" in request:
+            request["feed"] = request["feed"].replace("/", ".")
         return request, self._runner.send(self._keyspace.wrap(request))
 
     def _receive(self, request: Json, pending: Future[Json]) -> Json:

@@ -18,6 +18,10 @@ interface Message {
   max?: string;
   keep_ttl?: boolean;
   lease: string;
+  feed: string;
+  keep_ms?: number;
+  commits: number;
+  previous?: boolean;
   query: string;
   operation: string;
   type: "set" | "map" | "list";
@@ -86,6 +90,8 @@ const ERROR_TYPES = {
   duplicate: nomad.DuplicateValueError,
   incomplete_batch: nomad.IncompleteBatchError,
   lock_lost: nomad.LeaseLostError,
+  feed_broken: nomad.FeedBrokenError,
+  feed_moved: nomad.FeedMovedError,
 };
 
 const bytes = (text = ""): Buffer => Buffer.from(text, "latin1");
@@ -208,6 +214,29 @@ async function transaction(client: nomad.Client, body: Message[]): Promise<objec
   } catch (error) {
     return { runs, error: fromError(error) };
   }
+}
+
+async function consume(client: nomad.Client, request: Message): Promise<object> {
+  const { feed, previous, commits } = request;
+  const body = request.body as Message[] | undefined;
+  const changes = [];
+  for await (const batch of client.follow(feed, { once: true, previous })) {
+    for (let n = 0; n < commits; n++) {
+      let runs = 0;
+      const closure = async (tx: nomad.Transaction) => {
+        runs += 1;
+        tx.advance(batch);
+        for (const action of body ?? []) await step(client, tx, action, runs);
+      };
+      await (body ? client.transaction(closure) : client.advance(batch));
+    }
+    changes.push(...batch.events.flatMap(fromEvent));
+  }
+  return { changes };
+}
+
+function fromEvent({ ts, changes }: nomad.WatchEvent): object[] {
+  return changes.map((change) => ({ ...change, ts }));
 }
 
 async function openStream<T>(
@@ -388,6 +417,17 @@ async function execute(request: Message): Promise<object> {
     }
     case "transaction":
       return transaction(client, request.body);
+    case "create_feed":
+      await client.createFeed(request.feed, bytes(request.prefix), { keepMs: request.keep_ms });
+      return {};
+    case "find_feed": {
+      const feed = (await client.feeds()).find(({ name }) => name === request.feed);
+      return { feed: feed ? { ...feed, keep_ms: feed.keepMs } : null };
+    }
+    case "delete_feed":
+      return { existed: await client.deleteFeed(request.feed) };
+    case "consume":
+      return consume(client, request);
     case "batch": {
       const batch = client.batch({ groupSize: request.group_size });
       for (const { op, key, value, ttl_ms } of request.operations) {
@@ -405,12 +445,12 @@ async function execute(request: Message): Promise<object> {
       return openStream(
         request.watch,
         (signal) => {
-          const options = { after: integer(request.after), signal };
+          const options = { after: integer(request.after), previous: request.previous, signal };
           return request.key === undefined
             ? client.watch(toRange(request.range), options)
             : client.watchKey(key, options);
         },
-        ({ ts, changes }) => changes.map((change) => ({ ...change, ts })),
+        fromEvent,
       );
     case "observe":
       return openStream(

@@ -9,6 +9,15 @@ import { type Context, defaultContextPath, readContext, validateContext } from "
 import { ContextSource } from "./context-source.js";
 import { fromResult, fromRow, type Row, toCondition, toKeyRange, toOperation, toTimestamp, toTtl } from "./data.js";
 import { systemClock } from "./deadline.js";
+import {
+  cursorOf,
+  type Feed,
+  type FeedBatch,
+  type FeedOptions,
+  followFeed,
+  type FollowOptions,
+  fromFeed,
+} from "./feed.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import { Graph } from "./graph.js";
 import { combineHooks } from "./hooks.js";
@@ -246,14 +255,50 @@ export class Client {
    * if the cluster no longer has the changes. To stop, leave the loop or abort the signal.
    */
   watch(range: KeyRange, options: WatchOptions = {}): AsyncGenerator<WatchEvent, void> {
-    checkOptions("watch", options, "after", "once", "progress");
+    checkOptions("watch", options, "after", "once", "progress", "previous");
     return follow(this.#retrier, toBounds(range), options);
   }
 
   /** Like {@link watch}, for one key. */
   watchKey(key: Bytes, options: WatchOptions = {}): AsyncGenerator<WatchEvent, void> {
-    checkOptions("watchKey", options, "after", "once", "progress");
+    checkOptions("watchKey", options, "after", "once", "progress", "previous");
     return follow(this.#retrier, boundsOfKey(toBuffer(key)), options);
+  }
+
+  /** Creates a feed of the changes to a prefix, from now on, for this user. If it exists, it keeps its position. */
+  async createFeed(name: string, prefix: Bytes, options: FeedOptions = {}): Promise<Feed> {
+    checkOptions("createFeed", options, "keepMs");
+    const keepMs = options.keepMs === undefined ? 0n : BigInt(Math.ceil(positive("keepMs", options.keepMs)));
+    const request = { name, prefix: toBuffer(prefix), keepMs };
+    return fromFeed(await this.#retrier.writeIdempotent("createFeed", request, this.#retrier.deadline(options)));
+  }
+
+  /** Lists the feeds whose keys the user is allowed to read. */
+  async feeds(options: CallOptions = {}): Promise<Feed[]> {
+    checkOptions("feeds", options);
+    return (await this.#retrier.read("listFeeds", {}, this.#retrier.deadline(options))).feeds.map(fromFeed);
+  }
+
+  /** Removes a feed, releases its history, and returns whether it existed. */
+  async deleteFeed(name: string, options: CallOptions = {}): Promise<boolean> {
+    checkOptions("deleteFeed", options);
+    return (await this.#retrier.writeOnce("deleteFeed", { name }, this.#retrier.deadline(options))).existed;
+  }
+
+  /**
+   * Iterates over the changes of a feed, from its stored position. Advance the feed over each batch before you read the
+   * next. Throws a `FeedBrokenError` instead of skipping a change.
+   */
+  follow(name: string, options: FollowOptions = {}): AsyncGenerator<FeedBatch, void> {
+    checkOptions("follow", options, "once", "previous");
+    return followFeed(this.#retrier, name, options);
+  }
+
+  /** Marks a batch as consumed, after its effects outside the cluster. See also {@link Transaction.advance}. */
+  async advance(batch: FeedBatch, options: CallOptions = {}): Promise<void> {
+    checkOptions("advance", options);
+    const request = wire.TxnRequest.create({ advance: cursorOf(batch) });
+    await this.#retrier.write("txn", request, this.#retrier.deadline(options));
   }
 
   /** Returns the set that a key holds. This sends no request. */

@@ -95,6 +95,16 @@ export class LeaseLostError extends NomadError {
   override readonly name = "LeaseLostError";
 }
 
+/** The feed was removed, or can no longer deliver every change. Create it again, and read the current data. */
+export class FeedBrokenError extends NomadError {
+  override readonly name = "FeedBrokenError";
+}
+
+/** The feed is not at the start of the batch, so nothing was written. Follow the feed again. */
+export class FeedMovedError extends NomadError {
+  override readonly name = "FeedMovedError";
+}
+
 /** A key cannot be registered, because it has another value. */
 export class AlreadyRegisteredError extends NomadError {
   override readonly name = "AlreadyRegisteredError";

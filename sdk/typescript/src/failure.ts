@@ -8,6 +8,8 @@ import {
   ConflictError,
   DuplicateValueError,
   type ErrorDetails,
+  FeedBrokenError,
+  FeedMovedError,
   HistoryExpiredError,
   NomadError,
   SchemaViolationError,
@@ -99,6 +101,8 @@ function errorClass(failure: NodeFailure): typeof NomadError {
   if (failure.isUnsupported || failure.report.code === "cluster_version") return UnsupportedError;
   if (failure.report.reason === "schema_violation") return SchemaViolationError;
   if (failure.report.reason === "duplicate_value") return DuplicateValueError;
+  if (failure.report.reason === "feed_broken") return FeedBrokenError;
+  if (failure.report.reason === "feed_moved") return FeedMovedError;
   if (failure.report.reason === "bound_exceeded") return BoundExceededError;
   switch (failure.status) {
     case Status.OUT_OF_RANGE:

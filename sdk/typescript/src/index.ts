@@ -6,6 +6,7 @@ export type { CollectionReadOptions, NomadList, NomadMap, NomadSet, Updated, Upd
 export { type Context, parseContext, readContext } from "./context.js";
 export type { Condition, Expiry, KeptExpiry, Operation, OperationResult, Row, SumBounds } from "./data.js";
 export * from "./errors.js";
+export type { Feed, FeedBatch, FeedOptions, FollowOptions } from "./feed.js";
 export type { Edge, EdgeId, Graph, Vertex, VertexDeletion } from "./graph.js";
 export type { AttemptEvent, BreakerEvent, CallEvent, Hooks, Method } from "./hooks.js";
 export type { Bytes, KeyRange } from "./keys.js";

@@ -133,7 +133,7 @@ export class Retrier {
   }
 
   /** Yields the messages of a stream, and resumes it after failures. Each outage gets the whole timeout. */
-  async *stream<M extends "range" | "query" | "changes" | "observeLock" | "subscribe">(
+  async *stream<M extends "range" | "query" | "changes" | "followFeed" | "observeLock" | "subscribe">(
     method: M,
     plan: StreamPlan<M>,
     options: CallOptions,

@@ -3,6 +3,7 @@
 import { type KeptExpiry, type SumBounds, toKeyRange, toOperation } from "./data.js";
 import type { Deadline } from "./deadline.js";
 import { ConflictError, HistoryExpiredError, LeaseLostError, NomadError, UnavailableError } from "./errors.js";
+import { cursorOf, type FeedBatch } from "./feed.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import {
   type Bounds,
@@ -55,6 +56,11 @@ export interface Transaction {
   add(key: Bytes, by: bigint | number, bounds?: SumBounds): void;
   /** Buffers a deletion until the commit. */
   delete(key: Bytes): void;
+  /**
+   * Marks a batch of a feed as consumed when the transaction commits, so that it takes effect exactly once. The commit
+   * throws a `FeedMovedError` unless the feed is at the start of the batch.
+   */
+  advance(batch: FeedBatch): void;
   /** Lets the transaction commit only while the lock is held. Throws a `LeaseLostError` if it is not held. */
   requireLock(lock: Pick<Lock, "condition">): Promise<void>;
 }
@@ -102,6 +108,7 @@ class Run implements Transaction {
   readonly #readKeys = new Map<string, Buffer>();
   /** For each iteration, the part of its range that the closure has seen. */
   readonly #readRanges = new Map<symbol, Bounds>();
+  #cursor = "";
   #finished = false;
 
   constructor(retrier: Retrier, deadline: Deadline, snapshot: TransactionSnapshot) {
@@ -184,6 +191,13 @@ class Run implements Transaction {
     this.#buffer(toOperation({ op: "delete", key }));
   }
 
+  advance(batch: FeedBatch): void {
+    this.#checkActive();
+    const cursor = cursorOf(batch);
+    if (!["", cursor].includes(this.#cursor)) throw new RangeError("a transaction can advance only one batch");
+    this.#cursor = cursor;
+  }
+
   async requireLock({ condition: { key, value } }: Pick<Lock, "condition">): Promise<void> {
     if ((await this.get(key))?.equals(value)) return;
     throw new LeaseLostError(`the transaction requires the lock at \`${key.toString()}\`, which is no longer held`);
@@ -195,7 +209,7 @@ class Run implements Transaction {
 
   /** A run without writes has seen one consistent snapshot, and needs no validation. */
   async commit(): Promise<void> {
-    if (this.#writes.size === 0) {
+    if (this.#writes.size === 0 && this.#cursor === "") {
       this.committedAt = this.#snapshot.at;
       return;
     }
@@ -206,7 +220,8 @@ class Run implements Transaction {
     // The first read has failed or is still pending, and a read set needs a timestamp.
     const [first] = this.#readKeys.values();
     if (first && this.#snapshot.at === 0n) await this.#cover([first]);
-    const request = wire.TxnRequest.create({ then: this.#writes.operations(), at: this.#snapshot.at, reads });
+    const then = this.#writes.operations();
+    const request = wire.TxnRequest.create({ then, at: this.#snapshot.at, reads, advance: this.#cursor });
     this.committedAt = (await this.#retrier.write("txn", request, this.#deadline, true)).ts;
   }
 

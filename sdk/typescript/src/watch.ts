@@ -1,7 +1,7 @@
 // The resumable watch. After a broken stream, it requests the changes after the last timestamp that it received.
 
 import { toKeyRange, toTimestamp } from "./data.js";
-import { NomadError } from "./errors.js";
+import { NomadError, UnsupportedError } from "./errors.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import type { Bounds } from "./keys.js";
 import type { CallOptions } from "./options.js";
@@ -14,12 +14,14 @@ export interface WatchOptions extends CallOptions {
   once?: boolean | undefined;
   /** Also delivers events without changes, so that a stored position stays recent while the keys do not change. */
   progress?: boolean | undefined;
+  /** Adds to each change the value that it replaced, as `previous`, unless the key held no plain value. */
+  previous?: boolean | undefined;
 }
 
 /** A change of one key. `collection` means that the key holds a collection, such as a set, which has changed. */
 export type Change =
-  | { kind: "put"; key: Buffer; value: Buffer; expiresAtMs: bigint | undefined }
-  | { kind: "deleted" | "expired" | "collection"; key: Buffer };
+  | { kind: "put"; key: Buffer; value: Buffer; expiresAtMs: bigint | undefined; previous?: Buffer }
+  | { kind: "deleted" | "expired" | "collection"; key: Buffer; previous?: Buffer };
 
 /** The changes of one write or transaction. */
 export interface WatchEvent {
@@ -29,25 +31,34 @@ export interface WatchEvent {
 }
 
 /** The longest interval between a node's progress reports. */
-const PROGRESS_INTERVAL_MS = 15_000;
+export const PROGRESS_INTERVAL_MS = 15_000;
 
 export async function* follow(
   retrier: Retrier,
   bounds: Bounds,
   options: WatchOptions,
 ): AsyncGenerator<WatchEvent, void> {
-  const once = options.once ?? false;
+  const { once = false, previous = false } = options;
   let after = toTimestamp("after", options.after);
-  const request = () => ({ range: toKeyRange(bounds), after, once, previous: false });
+  const request = () => ({ range: toKeyRange(bounds), after, once, previous });
   const plan = { request, quietMs: PROGRESS_INTERVAL_MS, endless: !once };
   for await (const { ts, changes } of retrier.stream("changes", plan, options)) {
     options.signal?.throwIfAborted();
     if (ts > after) after = ts;
-    if (changes.length > 0 || options.progress) yield { ts: after, changes: changes.map(fromChange) };
+    const event = { ts: after, changes: changes.map((one) => fromChange(one, previous)) };
+    if (changes.length > 0 || options.progress) yield event;
   }
 }
 
-function fromChange({ kind, key, value, expiresAtMs }: wire.Change): Change {
+export function fromChange(change: wire.Change, withPrevious: boolean): Change {
+  if (withPrevious && !change.previous) {
+    throw new UnsupportedError("previous values need nodes of release 0.6.0 or later", { hint: "upgrade the nodes" });
+  }
+  const previous = change.previous?.value;
+  return previous ? { ...fromKind(change), previous } : fromKind(change);
+}
+
+function fromKind({ kind, key, value, expiresAtMs }: wire.Change): Change {
   switch (kind) {
     case wire.ChangeKind.CHANGE_KIND_PUT:
       return { kind: "put", key, value, expiresAtMs: expiresAtMs || undefined };

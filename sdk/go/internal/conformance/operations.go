@@ -56,6 +56,8 @@ func (c *client) execute(ctx context.Context, q request) (object, error) {
 		return c.txn(ctx, q)
 	case "transaction":
 		return c.transaction(ctx, q.Body)
+	case "create_feed", "find_feed", "delete_feed", "consume":
+		return c.useFeed(ctx, q)
 	case "batch":
 		var options []nodenomad.BatchOption
 		if q.GroupSize > 0 {

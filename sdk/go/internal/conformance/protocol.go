@@ -75,6 +75,11 @@ type request struct {
 	Elements        []struct{ Name, Value latin1 }
 	Name            *latin1
 
+	Feed     string
+	KeepMs   int `json:"keep_ms"`
+	Commits  int
+	Previous bool
+
 	Lease, Fence       string
 	Channel, Message   latin1
 	Channels, Patterns []latin1
@@ -230,6 +235,10 @@ func encodeError(err error) object {
 		encoded["type"] = "bound_exceeded"
 	} else if errors.Is(err, nodenomad.ErrLeaseLost) {
 		encoded["type"] = "lock_lost"
+	} else if errors.Is(err, nodenomad.ErrFeedBroken) {
+		encoded["type"] = "feed_broken"
+	} else if errors.Is(err, nodenomad.ErrFeedMoved) {
+		encoded["type"] = "feed_moved"
 	}
 	return encoded
 }

@@ -24,7 +24,7 @@ func (c *client) startWatch(ctx context.Context, q request) error {
 	w := &watch{events: make(chan []object), cancel: cancel}
 	switch q.Op {
 	case "watch":
-		go forward(ctx, w, c.Watch(ctx, q.keys(), nodenomad.After(q.After)), encodeEvent)
+		go forward(ctx, w, c.Watch(ctx, q.keys(), append(q.watchOptions(), nodenomad.After(q.After))...), encodeEvent)
 	case "observe":
 		go forward(ctx, w, c.ObserveLock(ctx, q.name()), func(h *nodenomad.Holder) []object { return []object{encodeHolder(h)} })
 	case "subscribe":
@@ -57,6 +57,9 @@ func encodeEvent(event nodenomad.Event) (changes []object) {
 		changes = append(changes, object{
 			"key": latin1(c.Key), "kind": c.Kind.String(), "value": latin1(c.Value), "ts": decimal(event.Timestamp),
 		})
+		if c.Previous != nil {
+			changes[len(changes)-1]["previous"] = latin1(c.Previous)
+		}
 	}
 	return changes
 }

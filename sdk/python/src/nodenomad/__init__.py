@@ -15,6 +15,8 @@ from ._errors import (
     ContextError,
     DuplicateValueError,
     Error,
+    FeedBrokenError,
+    FeedMovedError,
     HistoryExpiredError,
     IncompleteBatchError,
     InvalidRequestError,
@@ -28,6 +30,7 @@ from ._errors import (
     UnknownOutcomeError,
     UnsupportedError,
 )
+from ._feed import Feed, FeedBatch
 from ._graph import Graph, VertexDeletion
 from ._hooks import Attempt, Call, Hooks
 from ._lease import Lease
@@ -71,6 +74,10 @@ __all__ = [
     "Event",
     "Exists",
     "ExpireResult",
+    "Feed",
+    "FeedBatch",
+    "FeedBrokenError",
+    "FeedMovedError",
     "Gap",
     "Get",
     "Graph",

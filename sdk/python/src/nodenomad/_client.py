@@ -6,10 +6,11 @@ import threading
 from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any, Self, TypeVar, Unpack
 
-from . import _kv, _lock, _pubsub
+from . import _feed, _kv, _lock, _pubsub
 from ._batch import Batch, BatchWriter
 from ._collections import CollectionCalls, List, Map, Set
 from ._context import locate
+from ._feed import Feed, FeedBatch, FeedCursor
 from ._graph import Graph, GraphCalls
 from ._kv import Conditions
 from ._lease import DEFAULT_TTL, Lease
@@ -243,15 +244,19 @@ class Client(Session[ThreadRuntime]):
         after: int | None = None,
         once: bool = False,
         progress: bool = False,
+        previous: bool = False,
         timeout: float | None = None,
     ) -> Watch:
         """Watches the changes to a range after the timestamp `after`, or from now on.
 
         With `once`, the watch ends when it has caught up. With `progress`, it also yields an event without changes at
-        least every 15 s, whose timestamp the application can store. The timeout applies to each reconnection.
+        least every 15 s, whose timestamp the application can store. With `previous`, each change has the value
+        that it replaced. The timeout applies to each reconnection.
         """
         bounds = Bounds.of(prefix, start, end)
-        cursor = WatchCursor(self._retrier, bounds, after=after, once=once, progress=progress, timeout=timeout)
+        cursor = WatchCursor(
+            self._retrier, bounds, after=after, once=once, progress=progress, previous=previous, timeout=timeout
+        )
         return Watch(self._runtime, cursor)
 
     def watch_key(
@@ -261,12 +266,43 @@ class Client(Session[ThreadRuntime]):
         after: int | None = None,
         once: bool = False,
         progress: bool = False,
+        previous: bool = False,
         timeout: float | None = None,
     ) -> Watch:
         """Like `watch`, for exactly one key."""
         bounds = Bounds.of_key(key)
-        cursor = WatchCursor(self._retrier, bounds, after=after, once=once, progress=progress, timeout=timeout)
+        cursor = WatchCursor(
+            self._retrier, bounds, after=after, once=once, progress=progress, previous=previous, timeout=timeout
+        )
         return Watch(self._runtime, cursor)
+
+    def create_feed(self, name: str, *, prefix: Data, keep: Ttl | None = None, timeout: float | None = None) -> Feed:
+        """Creates a feed of the changes to a prefix, from now on. If the same feed exists, it keeps its position.
+
+        A change waits for the consumer for `keep`, by default a day. The user becomes the feed's owner.
+        """
+        return run(_feed.create(self._retrier, name, prefix, keep, timeout))
+
+    def feeds(self, *, timeout: float | None = None) -> tuple[Feed, ...]:
+        """Lists the feeds whose keys the user is allowed to read."""
+        return run(_feed.feeds(self._retrier, timeout))
+
+    def delete_feed(self, name: str, *, timeout: float | None = None) -> bool:
+        """Removes a feed, releases its history, and returns whether it existed."""
+        return run(_feed.delete(self._retrier, name, timeout))
+
+    def follow(
+        self, name: str, *, previous: bool = False, once: bool = False, timeout: float | None = None
+    ) -> Stream[FeedBatch]:
+        """Iterates over the changes of a feed, from its stored position. The options are those of `watch`.
+
+        Advance the feed over each batch before you read the next. Raises `FeedBrokenError` instead of skipping changes.
+        """
+        return Stream(self._runtime, FeedCursor(self._retrier, name, previous=previous, once=once, timeout=timeout))
+
+    def advance(self, batch: FeedBatch, *, timeout: float | None = None) -> None:
+        """Marks a batch as consumed, after its effects outside the cluster. See also `Transaction.advance`."""
+        run(_feed.advance(self._retrier, batch, timeout))
 
     def batch(self, *, group_size: int = 1000, group_bytes: int = 1 << 20, timeout: float | None = None) -> Batch:
         """Starts a batch of writes that is not atomic. The timeout applies to each group."""

@@ -100,6 +100,14 @@ class BoundExceededError(InvalidRequestError):
     """The sum of an addition to `key` would be below its minimum or above its maximum."""
 
 
+class FeedBrokenError(InvalidRequestError):
+    """The feed was removed, or can no longer deliver every change. Create it again, and read the current data."""
+
+
+class FeedMovedError(InvalidRequestError):
+    """The feed is not at the start of the batch, so nothing was written. Follow the feed again."""
+
+
 class UnsupportedError(Error):
     """The node, or a proxy before it, does not know this call."""
 
@@ -186,6 +194,8 @@ _REASONS: dict[str, type[Error]] = {
     "bound_exceeded": BoundExceededError,
     "schema_violation": SchemaViolationError,
     "duplicate_value": DuplicateValueError,
+    "feed_broken": FeedBrokenError,
+    "feed_moved": FeedMovedError,
 }
 _CLASSES: dict[grpc.StatusCode, type[Error]] = {
     grpc.StatusCode.ABORTED: ConflictError,

@@ -8,6 +8,7 @@ from typing import NamedTuple, Self
 
 from ._breaker import backoff
 from ._errors import ClosedError, ConflictError, LeaseLostError
+from ._feed import FeedBatch
 from ._lock import BaseLock
 from ._methods import GET, GET_MANY, TXN
 from ._operations import NO_PREFIX, Bounds, Data, Ttl, encode_delete, encode_incr, encode_put, to_bytes, to_bytes_list
@@ -55,6 +56,7 @@ class TransactionRun:
         self._ranges: list[Bounds] = []
         self._writes = WriteBuffer()
         self.committed_at: int | None = None
+        self._cursor = ""
         self._ended = False
 
     def __enter__(self) -> Self:
@@ -123,16 +125,24 @@ class TransactionRun:
         self._check_active()
         self._writes.write(operation)
 
+    def advance(self, batch: FeedBatch) -> None:
+        self._check_active()
+        if self._cursor not in ("", batch.cursor):
+            raise ValueError("a transaction can advance only one batch")
+        self._cursor = batch.cursor
+
     async def commit(self) -> "TransactionRun | None":
         """Commits the writes. After a conflict, returns the next run if there is time for one."""
         if self._must_restart:
             return self._next_run(self._conflicts, self._restarts + 1)
-        if not self._writes:
+        if not self._writes and not self._cursor:
             self.committed_at = self._at
             return None
         reads = [kv_pb2.Read(key=key) for key in self._rows]
         reads += [kv_pb2.Read(range=bounds.encode()) for bounds in dict.fromkeys(self._ranges)]
-        request = kv_pb2.TxnRequest(at=self._at if reads else 0, reads=reads, then=self._writes.operations())
+        request = kv_pb2.TxnRequest(
+            at=self._at if reads else 0, reads=reads, then=self._writes.operations(), advance=self._cursor
+        )
         try:
             # After a conflict, a transaction with a read set must read again.
             self.committed_at = (await self._retrier.write(TXN, request, self._deadline, retry_conflicts=not reads)).ts
@@ -241,6 +251,13 @@ class Transaction:
     def delete(self, key: Data) -> None:
         """Deletes the key when the transaction commits."""
         self._state.write(encode_delete(key))
+
+    def advance(self, batch: FeedBatch) -> None:
+        """Marks a batch of a feed as consumed when the transaction commits, so that it takes effect exactly once.
+
+        The commit raises `FeedMovedError` unless the feed is at the start of the batch.
+        """
+        self._state.advance(batch)
 
     def require_lock(self, lock: BaseLock) -> None:
         """Lets the transaction commit only while this acquisition of the lock lasts. Raises `LeaseLostError`."""

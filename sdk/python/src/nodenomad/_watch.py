@@ -4,6 +4,7 @@ import enum
 from dataclasses import dataclass
 
 from . import _threads
+from ._errors import UnsupportedError
 from ._methods import CHANGES
 from ._operations import Bounds
 from ._proto import kv_pb2
@@ -12,7 +13,7 @@ from ._runtime import Runtime
 from ._stream import Stream
 
 # A node sends a progress report at least this often, in seconds.
-_HEARTBEAT = 15.0
+HEARTBEAT = 15.0
 
 
 class ChangeKind(enum.StrEnum):
@@ -37,12 +38,16 @@ _KINDS = {
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A change to one key. Only a put has a `value` and an expiry."""
+    """A change to one key. Only a put has a `value` and an expiry.
+
+    `previous` is the value before the change, if it was requested and the key held a plain value.
+    """
 
     key: bytes
     kind: ChangeKind
     value: bytes
     expires_at_ms: int | None
+    previous: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,15 +58,33 @@ class Event:
     changes: tuple[Change, ...]
 
 
+def decode_changes(response: kv_pb2.ChangesResponse) -> tuple[Change, ...]:
+    def decode(c: kv_pb2.Change) -> Change:
+        previous = c.previous.value if c.previous.HasField("value") else None
+        return Change(c.key, _KINDS.get(c.kind, ChangeKind.UNKNOWN), c.value, c.expires_at_ms or None, previous)
+
+    return tuple(map(decode, response.changes))
+
+
 class WatchCursor:
     """Each page is one event. The position advances only when `next_page` returns, so a cancellation loses nothing."""
 
     def __init__(
-        self, retrier: Retrier, bounds: Bounds, *, after: int | None, once: bool, progress: bool, timeout: float | None
+        self,
+        retrier: Retrier,
+        bounds: Bounds,
+        *,
+        after: int | None,
+        once: bool,
+        progress: bool,
+        previous: bool,
+        timeout: float | None,
     ) -> None:
-        request = self._request = kv_pb2.ChangesRequest(range=bounds.encode(), after=after or 0, once=once)
+        request = self._request = kv_pb2.ChangesRequest(
+            range=bounds.encode(), after=after or 0, once=once, previous=previous
+        )
         self._progress = progress
-        self._stream = Stream(retrier, CHANGES, lambda: request, timeout, heartbeat=_HEARTBEAT, endless=not once)
+        self._stream = Stream(retrier, CHANGES, lambda: request, timeout, heartbeat=HEARTBEAT, endless=not once)
         self._opened = False
         self._first: kv_pb2.ChangesResponse | None = None
 
@@ -81,13 +104,12 @@ class WatchCursor:
         self._opened = True
         while not self._stream.closed and (response := self._first or await self._stream.receive()) is not None:
             self._first = None
+            if self._request.previous and not all(change.HasField("previous") for change in response.changes):
+                self.close()
+                raise UnsupportedError("previous values need nodes of release 0.6.0 or later")
             self._request.after = max(self.after, response.ts)
             if response.changes or self._progress:
-                changes = (
-                    Change(c.key, _KINDS.get(c.kind, ChangeKind.UNKNOWN), c.value, c.expires_at_ms or None)
-                    for c in response.changes
-                )
-                return (Event(self.after, tuple(changes)),)
+                return (Event(self.after, decode_changes(response)),)
         return None
 
     def close(self) -> None:

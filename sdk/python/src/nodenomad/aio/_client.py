@@ -6,10 +6,11 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Self, TypeVar, Unpack
 
-from .. import _kv, _lock, _pubsub
+from .. import _feed, _kv, _lock, _pubsub
 from .._batch import BatchWriter
 from .._collections import CollectionCalls
 from .._context import locate
+from .._feed import Feed, FeedBatch, FeedCursor
 from .._graph import GraphCalls
 from .._kv import Conditions
 from .._lease import DEFAULT_TTL
@@ -212,11 +213,14 @@ class Client(Session[AsyncioRuntime]):
         after: int | None = None,
         once: bool = False,
         progress: bool = False,
+        previous: bool = False,
         timeout: float | None = None,
     ) -> Watch:
         """Watches the changes to a range after the timestamp `after`, or from the `async with` or `await` on."""
         bounds = Bounds.of(prefix, start, end)
-        cursor = WatchCursor(self._retrier, bounds, after=after, once=once, progress=progress, timeout=timeout)
+        cursor = WatchCursor(
+            self._retrier, bounds, after=after, once=once, progress=progress, previous=previous, timeout=timeout
+        )
         return Watch(self._runtime, cursor)
 
     def watch_key(
@@ -226,12 +230,45 @@ class Client(Session[AsyncioRuntime]):
         after: int | None = None,
         once: bool = False,
         progress: bool = False,
+        previous: bool = False,
         timeout: float | None = None,
     ) -> Watch:
         """Like `watch`, for exactly one key."""
         bounds = Bounds.of_key(key)
-        cursor = WatchCursor(self._retrier, bounds, after=after, once=once, progress=progress, timeout=timeout)
+        cursor = WatchCursor(
+            self._retrier, bounds, after=after, once=once, progress=progress, previous=previous, timeout=timeout
+        )
         return Watch(self._runtime, cursor)
+
+    async def create_feed(
+        self, name: str, *, prefix: Data, keep: Ttl | None = None, timeout: float | None = None
+    ) -> Feed:
+        """Creates a feed of the changes to a prefix, from now on. If the same feed exists, it keeps its position.
+
+        A change waits for the consumer for `keep`, by default a day. The user becomes the feed's owner.
+        """
+        return await _feed.create(self._retrier, name, prefix, keep, timeout)
+
+    async def feeds(self, *, timeout: float | None = None) -> tuple[Feed, ...]:
+        """Lists the feeds whose keys the user is allowed to read."""
+        return await _feed.feeds(self._retrier, timeout)
+
+    async def delete_feed(self, name: str, *, timeout: float | None = None) -> bool:
+        """Removes a feed, releases its history, and returns whether it existed."""
+        return await _feed.delete(self._retrier, name, timeout)
+
+    def follow(
+        self, name: str, *, previous: bool = False, once: bool = False, timeout: float | None = None
+    ) -> Stream[FeedBatch]:
+        """Iterates over the changes of a feed, from its stored position. The options are those of `watch`.
+
+        Advance the feed over each batch before you read the next. Raises `FeedBrokenError` instead of skipping changes.
+        """
+        return Stream(self._runtime, FeedCursor(self._retrier, name, previous=previous, once=once, timeout=timeout))
+
+    async def advance(self, batch: FeedBatch, *, timeout: float | None = None) -> None:
+        """Marks a batch as consumed, after its effects outside the cluster. See also `Transaction.advance`."""
+        await _feed.advance(self._retrier, batch, timeout)
 
     def batch(self, *, group_size: int = 1000, group_bytes: int = 1 << 20, timeout: float | None = None) -> Batch:
         """Starts a batch of writes that is not atomic. The timeout applies to each group."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from .._feed import FeedBatch
 from .._lock import BaseLock
 from .._operations import NO_PREFIX, Bounds, Data, Ttl, encode_delete, encode_incr, encode_put, to_bytes_list
 from .._results import Row
@@ -53,6 +54,10 @@ class Transaction:
     def delete(self, key: Data) -> None:
         """Deletes the key when the transaction commits."""
         self._state.write(encode_delete(key))
+
+    def advance(self, batch: FeedBatch) -> None:
+        """Marks a batch of a feed as consumed when the transaction commits, so that it takes effect exactly once."""
+        self._state.advance(batch)
 
     async def require_lock(self, lock: BaseLock) -> None:
         """Lets the transaction commit only while this acquisition of the lock lasts. Raises `LeaseLostError`."""

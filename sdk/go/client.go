@@ -25,6 +25,8 @@ type Client struct {
 	pool     *pool
 	session  session
 	leaders  leaders
+	// conflictedBodies has the code addresses of the transaction closures that have conflicted.
+	conflictedBodies sync.Map
 	// refreshing holds a value while a write fetches a recent timestamp, so that concurrent writes do not all fetch one.
 	refreshing chan struct{}
 	closed     <-chan struct{}

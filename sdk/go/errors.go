@@ -103,6 +103,8 @@ type Error struct {
 	tokenReplaced bool
 	retryAfter    time.Duration
 	seen          Timestamp
+	// ticket gives the next run of a transaction its turn.
+	ticket []byte
 }
 
 func (e *Error) Error() string {
@@ -255,5 +257,6 @@ func errorFrom(e *pb.Error, address string) *Error {
 		conclusive:  e.GetConclusive(),
 		retryAfter:  time.Duration(e.GetRetryAfterMs()) * time.Millisecond,
 		seen:        Timestamp(e.GetSeen()),
+		ticket:      e.GetTicket(),
 	}
 }

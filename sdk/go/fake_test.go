@@ -239,6 +239,12 @@ func (n fakeNode) Snapshot(_ context.Context, request *pb.SnapshotRequest) (resp
 	n.cluster.locked(func() {
 		n.cluster.snapshots++
 		response = &pb.SnapshotResponse{At: n.cluster.snapshots}
+		// A turn comes with the second request.
+		if response.Queued = string(request.Ticket) == "issued"; response.Queued {
+			response.At, response.Ticket = 0, []byte("queued")
+		} else if request.Client != 0 {
+			response.Ticket = append(request.Ticket, " granted"...)
+		}
 		response.Partial = n.cluster.partial && len(request.Reading) > 0 && request.Extend == 0
 	})
 	return response, nil

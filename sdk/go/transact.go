@@ -51,6 +51,7 @@ func ReadsWithin(ranges ...KeyRange) TransactOption {
 //
 // The transaction reads from one snapshot and buffers its writes. If something that it has read changes before the
 // commit, body runs again, so body must have no other side effects. It never runs again after [ErrUnknownOutcome].
+// After a conflict, the next run first waits for its turn on the keys that body has read.
 //
 // If body returns an error, nothing is written and Transact returns that error. A method of [Tx] that fails, other than
 // with [ErrNotFound], fails the transaction even if body ignores the error. A transaction without writes needs no
@@ -65,9 +66,10 @@ func (c *Client) Transact(
 		option(&s)
 	}
 	var named []reading
-	restarts := 0
+	restarts, turn := 0, c.newTurn(body)
+	defer func() { err = turn.end(ctx, err) }()
 	for run := 1; ; run++ {
-		tx := &Tx{client: c, scope: s.scope, readKeys: map[string]bool{}, writes: map[string]*pb.Operation{}}
+		tx := &Tx{client: c, turn: turn, scope: s.scope, readKeys: map[string]bool{}, writes: map[string]*pb.Operation{}}
 		// The last run must not restart, because a transaction without writes never fails with a conflict.
 		tx.mayBePartial = len(s.scope) == 0 && restarts < restartsMax && run < s.maxRuns
 		tx.name(named)
@@ -86,14 +88,14 @@ func (c *Client) Transact(
 		}
 		if err == nil {
 			var response *pb.TxnResponse
-			if response, err = c.commit(tx.sticky(ctx), request); err == nil {
+			if response, err = turn.commit(tx.sticky(ctx), request); err == nil {
 				return Timestamp(response.Ts), nil
 			}
 		}
 		if !needsNewSnapshot(err) || run >= s.maxRuns {
 			return 0, err
 		}
-		if !c.sleep(ctx, backoffDelay(run)) {
+		if !turn.pause(ctx, run) {
 			last, _ := errors.AsType[*Error](err)
 			return 0, c.interrupted(ctx, last)
 		}
@@ -107,6 +109,7 @@ func needsNewSnapshot(err error) bool {
 // Tx is one run of a transaction. It is safe for concurrent use until the closure returns, and unusable afterwards.
 type Tx struct {
 	client *Client
+	turn   *turn
 	scope  []KeyRange
 	// snapshotting serializes the first reads, so that they share one snapshot.
 	snapshotting sync.Mutex
@@ -327,9 +330,9 @@ func (tx *Tx) snapshot(ctx context.Context, reads ...reading) (at Timestamp, err
 		response, err = tx.extend(ctx, at, added)
 	case tx.mayBePartial:
 		all := rangesOf(slices.Concat(reads, tx.named))
-		response, err = tx.client.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Reading: all})
+		response, err = tx.turn.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Reading: all})
 	default:
-		response, err = tx.client.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Ranges: protoRanges(tx.scope)})
+		response, err = tx.turn.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Ranges: protoRanges(tx.scope)})
 	}
 	if err != nil {
 		return 0, err

@@ -77,11 +77,17 @@ export function isFailure(error: unknown): error is Failure {
   return error instanceof NodeFailure || error instanceof TransportFailure;
 }
 
+/** The tickets of conflicts, with which the next run of a transaction gets a turn. */
+export const tickets = new WeakMap<NomadError, Buffer>();
+
 /** The error of a call that changed nothing. Anything other than a failed attempt is returned as it is. */
 export function publicError(error: unknown): unknown {
   if (error instanceof Interruption) return error.reason;
   if (error instanceof TransportFailure) return new UnavailableError(error.message);
-  return error instanceof NodeFailure ? new (errorClass(error))(error.message, details(error)) : error;
+  if (!(error instanceof NodeFailure)) return error;
+  const converted = new (errorClass(error))(error.message, details(error));
+  if (error.isConflict) tickets.set(converted, error.report.ticket);
+  return converted;
 }
 
 /** The error of a write that is still in doubt. `report` is the most informative failure of its attempts. */

@@ -50,6 +50,8 @@ export class Retrier {
   readonly pool: GatewayPool;
   readonly clock: Clock;
   readonly snapshotHints: SnapshotHints = {};
+  /** The source texts of the transaction closures that have conflicted. */
+  readonly conflictedClosures = new Set<string>();
   readonly #env: Environment;
   readonly #window = new WriteWindow();
 

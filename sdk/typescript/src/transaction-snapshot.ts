@@ -7,6 +7,7 @@ import { ConflictError, UnavailableError } from "./errors.js";
 import { SnapshotRequest, type SnapshotResponse } from "./generated/nomad/v1/kv.js";
 import { type Bounds, mapKey } from "./keys.js";
 import type { Retrier } from "./retry.js";
+import type { Turn } from "./turn.js";
 
 /** After this many restarts, a transaction begins with a snapshot of all shards, which never restarts. */
 const RESTARTS_MAX = 8;
@@ -38,6 +39,7 @@ export class TransactionSnapshot {
   mustRestart = false;
   readonly #retrier: Retrier;
   readonly #deadline: Deadline;
+  readonly #turn: Turn;
   /** A partial snapshot is fresh only for these keys. After a restart, the first read names them all. */
   readonly #named: Map<string, Reading>;
   #partial = false;
@@ -45,15 +47,18 @@ export class TransactionSnapshot {
   #restarts: number;
   #queue: Promise<unknown> = Promise.resolve();
 
-  constructor(retrier: Retrier, deadline: Deadline, previous?: TransactionSnapshot) {
+  constructor(retrier: Retrier, deadline: Deadline, turn: Turn, previous?: TransactionSnapshot) {
     this.#retrier = retrier;
     this.#deadline = deadline;
+    this.#turn = turn;
     this.#restarts = previous ? previous.#restarts : 0;
     this.#named = new Map(previous && this.#restarts > 0 ? [...previous.#named].slice(0, NAMED_MAX) : []);
   }
 
   async begin(): Promise<void> {
     if (this.#restarts >= RESTARTS_MAX) return this.#request({});
+    // The first read knows which key to queue for.
+    if (this.#turn.mustAsk) return this.#turn.usesTimestamp ? this.#request({}) : undefined;
     const hints = this.#retrier.snapshotHints;
     const { remainingMs, stepMs: attemptTimeoutMs, signal, affinity } = this.#deadline;
     if (remainingMs <= 0) throw new UnavailableError("the timeout passed before the transaction could begin");
@@ -79,6 +84,7 @@ export class TransactionSnapshot {
 
   /** Restarts the transaction unless its timestamp is final, and fresh for all keys. */
   requireComplete(): void {
+    this.#turn.usesTimestamp = true;
     if (this.at === 0n || this.#partial) throw this.#restart(RESTARTS_MAX);
   }
 
@@ -125,7 +131,7 @@ export class TransactionSnapshot {
   }
 
   async #request(fields: Partial<SnapshotRequest>, deadline = this.#deadline): Promise<void> {
-    this.#adopt(await this.#retrier.read("snapshot", SnapshotRequest.create(fields), deadline));
+    this.#adopt(await this.#turn.snapshot(fields, deadline));
   }
 
   #adopt({ at, partial }: Pick<SnapshotResponse, "at" | "partial">): void {

@@ -2,7 +2,7 @@
 
 import { type KeptExpiry, type SumBounds, toKeyRange, toOperation } from "./data.js";
 import type { Deadline } from "./deadline.js";
-import { ConflictError, HistoryExpiredError, LeaseLostError, NomadError, UnavailableError } from "./errors.js";
+import { LeaseLostError, NomadError, UnavailableError } from "./errors.js";
 import { cursorOf, type FeedBatch } from "./feed.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import {
@@ -23,6 +23,7 @@ import { checkProperties } from "./properties.js";
 import { scan, type ScanOptions, toLimit } from "./range.js";
 import type { Retrier } from "./retry.js";
 import { TransactionSnapshot } from "./transaction-snapshot.js";
+import { Turn } from "./turn.js";
 import { additionIn, applyWrite, WriteBuffer } from "./write-buffer.js";
 
 /** A key and its value in a transaction. It has no timestamp, because it may be an uncommitted write. */
@@ -72,11 +73,27 @@ export async function runTransaction<T>(
 ): Promise<T> {
   checkOptions("transaction", options);
   const deadline = retrier.deadline(options);
+  const turn = new Turn(retrier, deadline, String(closure));
+  try {
+    return await runUntilCommitted(retrier, deadline, turn, closure);
+  } catch (error) {
+    throw turn.explain(error);
+  } finally {
+    await turn.end();
+  }
+}
+
+async function runUntilCommitted<T>(
+  retrier: Retrier,
+  deadline: Deadline,
+  turn: Turn,
+  closure: (transaction: Transaction) => T | Promise<T>,
+): Promise<T> {
   let snapshot: TransactionSnapshot | undefined;
   for (;;) {
     deadline.signal?.throwIfAborted();
     deadline.affinity = {};
-    snapshot = new TransactionSnapshot(retrier, deadline, snapshot);
+    snapshot = new TransactionSnapshot(retrier, deadline, turn, snapshot);
     await snapshot.begin();
     const run = new Run(retrier, deadline, snapshot);
     let result: T;
@@ -89,13 +106,8 @@ export async function runTransaction<T>(
       run.finish();
     }
     if (snapshot.mustRestart) continue;
-    try {
-      await run.commit();
-      return result;
-    } catch (error) {
-      const outdated = error instanceof ConflictError || error instanceof HistoryExpiredError;
-      if (!outdated || !(await deadline.backOff())) throw error;
-    }
+    await run.commit(turn);
+    if (run.committedAt !== undefined) return result;
   }
 }
 
@@ -207,8 +219,8 @@ class Run implements Transaction {
     this.#finished = true;
   }
 
-  /** A run without writes has seen one consistent snapshot, and needs no validation. */
-  async commit(): Promise<void> {
+  /** Sets `committedAt`, unless the closure must run again. A run without writes needs no validation. */
+  async commit(turn: Turn): Promise<void> {
     if (this.#writes.size === 0 && this.#cursor === "") {
       this.committedAt = this.#snapshot.at;
       return;
@@ -222,7 +234,7 @@ class Run implements Transaction {
     if (first && this.#snapshot.at === 0n) await this.#cover([first]);
     const then = this.#writes.operations();
     const request = wire.TxnRequest.create({ then, at: this.#snapshot.at, reads, advance: this.#cursor });
-    this.committedAt = (await this.#retrier.write("txn", request, this.#deadline, true)).ts;
+    this.committedAt = await turn.commit(request);
   }
 
   #buffer(write: wire.Operation): void {

@@ -97,3 +97,41 @@ test("a closure does not run again after an unknown outcome", async () => {
   );
   assert.equal(runs, 1);
 });
+
+const [issued, granted] = [Buffer.from("issued"), Buffer.from("granted")];
+const ticketed = nodeError(Status.ABORTED, { code: "conflict", conclusive: true, key: Buffer.from("k"), ticket: issued });
+const queued = { at: 0n, ticket: issued, queued: true };
+const turn = { at: 10n, ticket: granted };
+
+test("a closure queues after a conflict, and before its next first run", async () => {
+  const cluster = new ScriptedCluster([{ at: 9n }, {}, ticketed, queued, turn, {}, committed, turn, {}, committed]);
+  for (const writes of [true, false]) {
+    await cluster.client.transaction(async (tx) => {
+      await tx.get("k");
+      if (writes) tx.put("k", "v");
+    });
+  }
+  const sent = cluster.sent.slice(3).filter(({ method }) => method !== "get");
+  const tickets = sent.map(({ request }) => request.ticket?.toString());
+  assert.deepEqual(tickets, ["issued", "issued", "granted", "", "granted"]);
+  assert.ok(sent[3]?.request.client);
+  assert.deepEqual([sent[4]?.request.then, cluster.sleeps], [[], []]);
+});
+
+test("a closure that runs out of time reports its conflict, and sends no late commit", async () => {
+  for (const lateMs of [950, 1100]) {
+    const cluster = new ScriptedCluster([{ at: 9n }, {}, ticketed, turn, {}]);
+    let runs = 0;
+    const late = cluster.client.transaction(
+      async (tx) => {
+        await tx.get("k");
+        if (++runs === 2) cluster.time += lateMs;
+        if (cluster.time > 1000) await keysOf(tx.range({ prefix: "x" }));
+        tx.put("k", "v");
+      },
+      { timeoutMs: 1000 },
+    );
+    await assert.rejects(late, { name: "ConflictError", key: Buffer.from("k") });
+    assert.deepEqual([cluster.ids.length, cluster.sent.at(-1)?.request.ticket], [1, granted]);
+  }
+});

@@ -23,6 +23,7 @@ from ._results import DeleteResult, ExpireResult, IncrResult, PrefixDeletion, Pu
 from ._session import Options, Session
 from ._threads import Stream, ThreadRuntime, iterate, run
 from ._transaction import Transaction, TransactionRun
+from ._turn import Turn
 from ._watch import Watch, WatchCursor
 
 T = TypeVar("T")
@@ -162,15 +163,20 @@ class Client(Session[ThreadRuntime]):
         """
         if inspect.isgeneratorfunction(function):
             raise TypeError("a transaction cannot be a generator function, which would run after the commit")
-        state: TransactionRun | None = TransactionRun(self._retrier, self._retrier.deadline(timeout))
-        while state:
-            with state:
-                result = function(Transaction(state))
-                if inspect.iscoroutine(result) or inspect.isasyncgen(result):
-                    if inspect.iscoroutine(result):
-                        result.close()
-                    raise TypeError("this client cannot run an async function as a transaction; use nodenomad.aio")
-            state = run(state.commit())
+        turn = Turn(self._retrier, timeout, function)
+        state: TransactionRun | None = TransactionRun(turn)
+        try:
+            while state:
+                with state:
+                    result = function(Transaction(state))
+                    if inspect.iscoroutine(result) or inspect.isasyncgen(result):
+                        if inspect.iscoroutine(result):
+                            result.close()
+                        raise TypeError("this client cannot run an async function as a transaction; use nodenomad.aio")
+                state = run(state.commit())
+        except Exception as error:
+            run(turn.fail(error))
+            raise
         return result
 
     def snapshot(self, *, timeout: float | None = None) -> int:

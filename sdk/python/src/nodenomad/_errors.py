@@ -39,6 +39,8 @@ class Error(Exception):
     code = "internal"
     outcome = Outcome.NOTHING_CHANGED
     applied = 0
+    # For a conflict: the ticket with which the next run of the transaction gets a turn.
+    _ticket = b""
 
     def __init__(
         self,
@@ -263,7 +265,7 @@ class AttemptError(Exception):
         if self.report is None:
             return UnavailableError("no gateway responded", because=[str(self)])
         kind = _REASONS.get(self.report.reason) or _CLASSES.get(self.status, Error)
-        return kind(
+        error = kind(
             self.report.error,
             code=self.report.code,
             reason=self.report.reason,
@@ -275,3 +277,5 @@ class AttemptError(Exception):
             key=self.report.key,
             transaction=self.report.transaction,
         )
+        error._ticket = self.report.ticket
+        return error

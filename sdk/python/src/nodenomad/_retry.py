@@ -180,6 +180,8 @@ class Retrier:
         self.pool = pool
         self.hooks = hooks
         self.multiplexing = multiplexing
+        # The code of the transaction functions that have conflicted.
+        self.conflicted_functions: set[object] = set()
         self._ids = ids
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout

@@ -6,17 +6,16 @@ import itertools
 from collections.abc import Iterable
 from typing import NamedTuple, Self
 
-from ._breaker import backoff
 from ._errors import ClosedError, ConflictError, LeaseLostError
 from ._feed import FeedBatch
 from ._lock import BaseLock
-from ._methods import GET, GET_MANY, TXN
+from ._methods import GET, GET_MANY
 from ._operations import NO_PREFIX, Bounds, Data, Ttl, encode_delete, encode_incr, encode_put, to_bytes, to_bytes_list
 from ._proto import kv_pb2
 from ._range import RangeCursor, selects_nothing
 from ._results import Row, optional_row
-from ._retry import Deadline, Retrier
 from ._threads import run
+from ._turn import Turn
 from ._write_buffer import WriteBuffer
 
 # After this many restarts, a transaction waits for a snapshot of all shards, which never restarts.
@@ -35,17 +34,14 @@ class _Reading(NamedTuple):
 
 
 class TransactionRun:
-    """The reads and writes of one run of a transaction's function, which a `with` block encloses.
+    """The reads and writes of one run of a transaction's function, which a `with` block encloses."""
 
-    The nodes hold no state before the commit, so a run that is abandoned needs no rollback.
-    """
-
-    def __init__(self, retrier: Retrier, deadline: Deadline, conflicts: int = 0) -> None:
-        self._retrier = retrier
-        self._deadline = deadline
-        self._conflicts = conflicts
-        deadline.sticky = True
-        deadline.gateway = None
+    def __init__(self, turn: Turn) -> None:
+        self._turn = turn
+        self._retrier = turn.retrier
+        self._deadline = turn.deadline
+        self._deadline.sticky = True
+        self._deadline.gateway = None
         self._at = 0
         # A partial snapshot is fresh only for the named keys. The next run names them all in its first read.
         self._partial = False
@@ -134,8 +130,9 @@ class TransactionRun:
     async def commit(self) -> "TransactionRun | None":
         """Commits the writes. After a conflict, returns the next run if there is time for one."""
         if self._must_restart:
-            return self._next_run(self._conflicts, self._restarts + 1)
+            return self._next_run(self._restarts + 1)
         if not self._writes and not self._cursor:
+            await self._turn.release()
             self.committed_at = self._at
             return None
         reads = [kv_pb2.Read(key=key) for key in self._rows]
@@ -143,17 +140,11 @@ class TransactionRun:
         request = kv_pb2.TxnRequest(
             at=self._at if reads else 0, reads=reads, then=self._writes.operations(), advance=self._cursor
         )
-        try:
-            # After a conflict, a transaction with a read set must read again.
-            self.committed_at = (await self._retrier.write(TXN, request, self._deadline, retry_conflicts=not reads)).ts
-        except ConflictError:
-            if not await self._retrier.pause(backoff(self._conflicts + 1), self._deadline):
-                raise
-            return self._next_run(self._conflicts + 1, self._restarts)
-        return None
+        self.committed_at = await self._turn.commit(request)
+        return self._next_run(self._restarts) if self.committed_at is None else None
 
-    def _next_run(self, conflicts: int, restarts: int) -> "TransactionRun":
-        following = TransactionRun(self._retrier, self._deadline, conflicts)
+    def _next_run(self, restarts: int) -> "TransactionRun":
+        following = TransactionRun(self._turn)
         following._restarts = restarts
         following._named = dict.fromkeys(itertools.islice(self._named, _NAMED_MAX if restarts else 0))
         return following
@@ -177,7 +168,7 @@ class TransactionRun:
         request = kv_pb2.SnapshotRequest()
         if self._restarts < _RESTARTS_MAX:
             request.reading.extend(read.bounds.encode() for read in (*reads, *self._named))
-        return await self._retrier.request_snapshot(request, self._deadline)
+        return await self._turn.snapshot(request)
 
     async def _extend(self, at: int, added: list[_Reading]) -> kv_pb2.SnapshotResponse:
         async def request(earlier: list[_Reading]) -> kv_pb2.SnapshotResponse:

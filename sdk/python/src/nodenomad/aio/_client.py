@@ -22,6 +22,7 @@ from .._range import RangeCursor
 from .._results import DeleteResult, ExpireResult, IncrResult, PrefixDeletion, PutResult, Row, TxnResult
 from .._session import Options, Session
 from .._transaction import TransactionRun
+from .._turn import Turn
 from .._watch import WatchCursor
 from ._batch import Batch
 from ._collections import List, Map, Set
@@ -143,14 +144,19 @@ class Client(Session[AsyncioRuntime]):
         A cancellation of the function writes nothing. After a cancellation of the commit, all writes take effect or
         none does.
         """
-        state: TransactionRun | None = TransactionRun(self._retrier, self._retrier.deadline(timeout))
-        while state:
-            with state:
-                body = function(Transaction(state))
-                if not inspect.isawaitable(body):
-                    raise TypeError("a transaction of the asyncio client must be an async function")
-                result = await body
-            state = await state.commit()
+        turn = Turn(self._retrier, timeout, function)
+        state: TransactionRun | None = TransactionRun(turn)
+        try:
+            while state:
+                with state:
+                    body = function(Transaction(state))
+                    if not inspect.isawaitable(body):
+                        raise TypeError("a transaction of the asyncio client must be an async function")
+                    result = await body
+                state = await state.commit()
+        except Exception as error:
+            await turn.fail(error)
+            raise
         return result
 
     async def snapshot(self, *, timeout: float | None = None) -> int:

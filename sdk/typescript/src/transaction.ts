@@ -233,7 +233,7 @@ class Run implements Transaction {
     const [first] = this.#readKeys.values();
     if (first && this.#snapshot.at === 0n) await this.#cover([first]);
     const then = this.#writes.operations();
-    const request = wire.TxnRequest.create({ then, at: this.#snapshot.at, reads, advance: this.#cursor });
+    const request = { ...wire.TxnRequest.create({ at: this.#snapshot.at, advance: this.#cursor }), then, reads };
     this.committedAt = await turn.commit(request);
   }
 

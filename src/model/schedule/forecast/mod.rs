@@ -73,15 +73,6 @@ pub(crate) fn forecast_by(
     run.changes
 }
 
-/// Like [`forecast`], but includes rebalancing even if the `rebalance` setting is off.
-pub fn forecast_with_rebalance(
-    map: &ShardMap,
-    settings: &Settings,
-    liveness: &Liveness,
-) -> Vec<PredictedChange> {
-    forecast(map, &Settings { rebalance: 1, ..settings.clone() }, liveness)
-}
-
 /// Returns the change that a single proposal would make.
 pub fn of_proposal(map: &ShardMap, liveness: &Liveness, proposal: &Proposal) -> PredictedChange {
     let mut run = DryRun { map: map.clone(), liveness: Cow::Borrowed(liveness), changes: Vec::new() };

@@ -86,5 +86,5 @@ fn balanced_cluster_has_an_empty_forecast() {
     cluster.join(4, "");
     cluster.converge();
     assert_eq!(forecast(&cluster.map(), &cluster.settings, &cluster.liveness), vec![]);
-    assert!(!forecast_with_rebalance(&cluster.map(), &cluster.settings, &cluster.liveness).is_empty());
+    assert!(!forecast(&cluster.map(), &Settings::default(), &cluster.liveness).is_empty());
 }

@@ -141,18 +141,8 @@ pub struct LeaderTransfer {
     pub heir: ReplicaId,
 }
 
-/// Returns up to `batch_max` transfers that spread the leaders. There are several only if their combined load is
-/// negligible.
-pub fn plan_transfers(
-    map: &ShardMap,
-    liveness: &Liveness,
-    shard_loads: &[ShardLoad],
-    batch_max: usize,
-) -> Vec<LeaderTransfer> {
-    choose_transfers(map, shard_loads, possible_transfers(map, liveness, shard_loads), batch_max)
-}
-
-/// Like [`plan_transfers`], but chooses only among `possible`.
+/// Returns up to `batch_max` of the `possible` transfers that spread the leaders. There are several only if their
+/// combined load is negligible.
 pub(crate) fn choose_transfers(
     map: &ShardMap,
     shard_loads: &[ShardLoad],

@@ -13,7 +13,8 @@ fn led(shard: u64, leader: u64, per_s: u64) -> ShardLoad {
 }
 
 fn proposed_transfers(cluster: &Cluster, led: &[ShardLoad]) -> Vec<LeaderTransfer> {
-    plan_transfers(&cluster.map(), &cluster.liveness, led, TRANSFER_BATCH_MAX)
+    let map = cluster.map();
+    choose_transfers(&map, led, possible_transfers(&map, &cluster.liveness, led), TRANSFER_BATCH_MAX)
 }
 
 /// Applies proposed transfers until there are no more, and returns their number.

@@ -144,7 +144,7 @@ impl Preferences {
     }
 
     /// Returns up to `batch_max` transfers to preferred regions. If there are none, returns the transfers of
-    /// [`leadership::plan_transfers`] that take no leader away from its preferred region.
+    /// [`leadership`] that take no leader away from its preferred region.
     pub fn plan_transfers(
         &self,
         map: &ShardMap,

@@ -110,14 +110,10 @@ func combine(earlier, next *pb.Operation) (*pb.Operation, error) {
 	value := kept.GetValue()
 	if added != nil {
 		old, _ := overlay(earlier, nil)
-		sum, err := sumOf(key, old, added.By)
-		if err != nil {
+		var err error
+		if value, err = sumOf(key, old, added); err != nil {
 			return nil, err
 		}
-		if added.Min != nil && sum < *added.Min || added.Max != nil && sum > *added.Max {
-			return nil, additionError("bound_exceeded", "the sum would be outside its bounds", key)
-		}
-		value = strconv.AppendInt(nil, sum, 10)
 	}
 	if put := putIn(earlier); put != nil {
 		put.Value = value
@@ -148,8 +144,8 @@ func tighter(earlier *int64, by int64, next *int64, isMin bool) *int64 {
 func overlay(write *pb.Operation, stored *Row) (*Row, error) {
 	key := string(write.GetKey())
 	if added := additionIn(write); added != nil {
-		sum, err := sumOf(key, stored, added.By)
-		return &Row{Key: key, Value: strconv.AppendInt(nil, sum, 10)}, err
+		sum, err := sumOf(key, stored, added)
+		return &Row{Key: key, Value: sum}, err
 	}
 	if put := putIn(write); put != nil {
 		return &Row{Key: key, Value: bytes.Clone(put.Value)}, nil
@@ -160,15 +156,18 @@ func overlay(write *pb.Operation, stored *Row) (*Row, error) {
 	return stored, nil
 }
 
-func sumOf(key string, row *Row, by int64) (int64, error) {
-	if row == nil {
-		return by, nil
+func sumOf(key string, row *Row, added *pb.AddOperation) (_ []byte, err error) {
+	var number int64
+	if row != nil {
+		if number, err = strconv.ParseInt(string(row.Value), 10, 64); err != nil {
+			return nil, additionError("not_a_number", "the value is not a number", key)
+		}
 	}
-	number, err := strconv.ParseInt(string(row.Value), 10, 64)
-	if err != nil {
-		return 0, additionError("not_a_number", "the value is not a number", key)
+	sum, err := checkedSum(key, number, added.By)
+	if err == nil && (added.Min != nil && sum < *added.Min || added.Max != nil && sum > *added.Max) {
+		return nil, additionError("bound_exceeded", "the sum would be outside its bounds", key)
 	}
-	return checkedSum(key, number, by)
+	return strconv.AppendInt(nil, sum, 10), err
 }
 
 func checkedSum(key string, a, b int64) (int64, error) {

@@ -100,7 +100,8 @@ fn a_read_sees_an_addition_and_joins_the_read_set() {
         // The first addition passes its bound, although the second one returns within it.
         let txn = client.begin();
         txn.add(b"n", -7, 0..).unwrap();
-        assert_eq!(txn.incr(b"n", 7).await.unwrap(), 6);
+        txn.add(b"n", 7, ..).unwrap();
+        assert_exceeds(txn.get(b"n").await, "n");
         assert_exceeds(txn.commit().await, "n");
     });
 }

@@ -39,7 +39,7 @@ export function additionIn(write: wire.Operation): wire.AddOperation | undefined
 export function applyWrite(write: wire.Operation | undefined, stored: Buffer | undefined): Buffer | undefined {
   if (!write) return stored;
   const added = additionIn(write);
-  if (added) return Buffer.from(String(sum(write.key, stored, added.by)));
+  if (added) return sum(write.key, stored, added);
   const put = write.put ?? write.putKeepingTtl;
   return put && Buffer.from(put.value);
 }
@@ -55,15 +55,7 @@ function combine(earlier: wire.Operation, next: wire.Operation): wire.Operation 
     const [min, max] = [higher(moved(before.min), added.min), lower(moved(before.max), added.max)];
     return toAddition(key, { by: checked(key, before.by + added.by), ttlMs: 0n, min, max });
   }
-  let value = next.putKeepingTtl?.value;
-  if (added) {
-    const total = sum(key, applyWrite(earlier, undefined), added.by);
-    if (total < (added.min ?? total) || total > (added.max ?? total)) {
-      const code = "bound_exceeded";
-      throw new BoundExceededError("the sum would be outside its bounds", { code, reason: code, key });
-    }
-    value = Buffer.from(String(total));
-  }
+  const value = added ? sum(key, applyWrite(earlier, undefined), added) : next.putKeepingTtl?.value;
   if (!value) return next;
   if (earlier.putKeepingTtl) return { key, putKeepingTtl: { ...earlier.putKeepingTtl, value } };
   return { key, put: { value, ttlMs: (earlier.put ?? next.putKeepingTtl)?.ttlMs ?? 0n } };
@@ -77,11 +69,14 @@ function higher(a: bigint | undefined, b: bigint | undefined): bigint | undefine
   return a === undefined || (b !== undefined && b > a) ? b : a;
 }
 
-function sum(key: Buffer, value: Buffer | undefined, by: bigint): bigint {
+function sum(key: Buffer, value: Buffer | undefined, { by, min, max }: wire.AddOperation): Buffer {
   const text = value?.toString("latin1") ?? "0";
   if (!/^[+-]?[0-9]{1,64}$/.test(text))
     throw new NomadError("the value is not a number", { code: "not_a_number", key });
-  return checked(key, BigInt(text) + by);
+  const total = checked(key, BigInt(text) + by);
+  if (total >= (min ?? total) && total <= (max ?? total)) return Buffer.from(String(total));
+  const code = "bound_exceeded";
+  throw new BoundExceededError("the sum would be outside its bounds", { code, reason: code, key });
 }
 
 function checked(key: Buffer, number: bigint): bigint {

@@ -119,7 +119,7 @@ test("a denied proclamation loses the lock, and one that stays in doubt has an u
 });
 
 test("a lock is a condition of both kinds of transaction", async () => {
-  const replies = [{ done: true, results: [] }, { at: 9n }, { row: fence }, { done: true }, { at: 10n }, {}];
+  const replies = [{ done: true, results: [] }, { at: 9n }, { row: fence }, { ts: 10n }, { at: 10n }, {}];
   const cluster = new ScriptedCluster(replies);
   await cluster.client.txn({ if: [fence] });
   assert.deepEqual(cluster.sent[0]?.request.conditions?.[0]?.condition?.value, fence.value);

@@ -36,11 +36,7 @@ class WriteBuffer:
         elif (before := _addition(earlier)) is not None:
             operation = operation if added is None else _combined(key, before, added)
         elif added is not None:
-            total = _sum(key, self.overlay(key, None), added.by)
-            if (added.HasField("min") and total < added.min) or (added.HasField("max") and total > added.max):
-                message = "the sum would be outside its bounds"
-                raise BoundExceededError(message, code="bound_exceeded", reason="bound_exceeded", key=key)
-            operation = _with_value(earlier, str(total).encode())
+            operation = _with_value(earlier, _sum(key, self.overlay(key, None), added))
         elif operation.HasField("put_keeping_ttl") and earlier.HasField("delete"):
             operation = kv_pb2.Operation(key=key, put=operation.put_keeping_ttl)
         elif operation.HasField("put_keeping_ttl"):
@@ -53,7 +49,7 @@ class WriteBuffer:
         if write is None:
             return stored
         if (added := _addition(write)) is not None:
-            return Row(key, str(_sum(key, stored, added.by)).encode(), 0)
+            return Row(key, _sum(key, stored, added), 0)
         return None if write.HasField("delete") else Row(key, _put_of(write).value, 0)
 
 
@@ -86,10 +82,14 @@ def _combined(key: bytes, first: kv_pb2.AddOperation, then: kv_pb2.AddOperation)
     return encode_incr(key, _checked(key, first.by + then.by), None, max(lows, default=None), min(highs, default=None))
 
 
-def _sum(key: bytes, row: Row | None, by: int) -> int:
+def _sum(key: bytes, row: Row | None, added: kv_pb2.AddOperation) -> bytes:
     if row and not re.fullmatch(rb"[+-]?[0-9]{1,64}", row.value):
         raise InvalidRequestError("the value is not a number", code="not_a_number", key=key)
-    return _checked(key, (int(row.value) if row else 0) + by)
+    total = _checked(key, (int(row.value) if row else 0) + added.by)
+    if (added.HasField("min") and total < added.min) or (added.HasField("max") and total > added.max):
+        code = "bound_exceeded"
+        raise BoundExceededError("the sum would be outside its bounds", code=code, reason=code, key=key)
+    return str(total).encode()
 
 
 def _checked(key: bytes, number: int) -> int:

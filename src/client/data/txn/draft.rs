@@ -351,7 +351,7 @@ fn apply_change(key: &Key, change: &Change, found: Option<Row>) -> Result<Option
     Ok(match change {
         Change::Put(put) => Some(own(put.value.clone())),
         Change::Increment(add) => {
-            let sum = sum(key, found.as_ref().map(|row| &row.value), add.by)?;
+            let sum = bounded_sum(key, found.as_ref().map(|row| &row.value), add)?;
             let expires_at_ms = found.and_then(|row| row.expires_at_ms);
             Some(Row { expires_at_ms, ..own(Bytes::from(sum.to_string())) })
         }
@@ -370,6 +370,12 @@ pub(super) fn sum(key: &Key, value: Option<&Bytes>, by: i64) -> Result<i64, Caus
     number.checked_add(by).ok_or_else(|| Cause::SumTooLarge { key: key.to_name() })
 }
 
+/// A transaction must not see a sum outside its bounds, or it could write that sum with a put.
+fn bounded_sum(key: &Key, value: Option<&Bytes>, increment: &Increment) -> Result<i64, Cause> {
+    let number = sum(key, value, increment.by)?;
+    if increment.allows(number) { Ok(number) } else { Err(Cause::BoundExceeded { key: key.to_name() }) }
+}
+
 /// Returns the one write that has the effect of `before` and then `increment`.
 fn add(key: &Key, before: Option<&Change>, increment: Increment) -> Result<Change, Cause> {
     let (put, old) = match before {
@@ -381,11 +387,8 @@ fn add(key: &Key, before: Option<&Change>, increment: Increment) -> Result<Chang
         }
         _ => return Ok(Change::Increment(increment)),
     };
-    let number = sum(key, old, increment.by)?;
-    match increment.allows(number) {
-        true => Ok(Change::Put(Put { value: Bytes::from(number.to_string()), ..put })),
-        false => Err(Cause::BoundExceeded { key: key.to_name() }),
-    }
+    let number = bounded_sum(key, old, &increment)?;
+    Ok(Change::Put(Put { value: Bytes::from(number.to_string()), ..put }))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use nodenomad_api::proto::{self, operation::Kind};
 use serde_json::json;
 
-use crate::support::{Cluster, Http};
+use crate::support::{Cluster, Http, ts};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bound_refuses_the_whole_request_and_names_its_key() {
@@ -57,4 +57,28 @@ async fn a_transaction_keeps_a_ttl_and_can_be_large() {
     };
     assert!(http.call::<proto::TxnResponse>("Kv/Txn", &request(100_000)).await.unwrap().done);
     http.call::<proto::TxnResponse>("Kv/Txn", &request(100_001)).await.unwrap_err().expect(8, "too_large");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_advances_only_for_a_change_within_the_limit_of_a_scan() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    let at = ts(&http.put("/v1/kv?key=a1").body("1").await.ok()["ts"]);
+    http.put("/v1/kv?key=a2").body("2").await.expect(200);
+    let prefix = vec![proto::KeyRange { prefix: "a".into(), ..Default::default() }];
+    // `None` means that the transaction must restart.
+    for (limits, stays) in
+        [([1, 0], Some(true)), ([-1, 1], Some(false)), ([0, 1], Some(false)), ([0, -1], None)]
+    {
+        let (reading, earlier) = (prefix.clone(), prefix.clone());
+        let request = proto::SnapshotRequest {
+            extend: at,
+            reading,
+            earlier,
+            limits: limits.to_vec(),
+            ..Default::default()
+        };
+        let response: proto::SnapshotResponse = http.call("Kv/Snapshot", &request).await.unwrap();
+        assert_eq!(response.partial.then_some(response.at == at), stays, "{limits:?}");
+    }
 }

@@ -303,7 +303,7 @@ mod tests {
         assert!(!parses("nomad kv get"));
         assert!(!parses("nomad kv put k"));
         assert!(!parses("nomad kv put k v --file f"));
-        assert!(!parses("nomad range a --prefix b"));
+        assert!(!parses("nomad range a --complete"));
     }
 
     #[test]

@@ -51,6 +51,7 @@ fn an_exceeded_bound_exits_with_1_and_changes_nothing() {
     assert_exceeds(run(c, &format!("txn commit {name}")));
     succeeds(c, "kv incr stock");
     succeeds(c, &format!("txn commit {name}"));
+    assert_eq!(run(c, "range --prefix order/ stock").code, 2);
     assert_eq!(succeeds(c, "range --prefix order/ order/2 -o raw").text(), "order/2\tnew\n");
 }
 

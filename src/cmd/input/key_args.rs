@@ -52,11 +52,16 @@ impl KeyArgs {
         start: Option<&OsString>,
         end: Option<&OsString>,
     ) -> Result<KeyRange, Failure> {
-        match prefix {
-            None => self.range(start, end),
-            Some(prefix) if start.is_none() => self.prefix(prefix),
-            Some(prefix) => Ok(self.prefix(prefix)?.intersection(&self.range(start, end)?)),
+        let (Some(prefix), Some(_)) = (prefix, start) else {
+            return prefix.map_or_else(|| self.range(start, end), |prefix| self.prefix(prefix));
+        };
+        let (prefixed, bounded) = (self.prefix(prefix)?, self.range(start, end)?);
+        let both = prefixed.intersection(&bounded);
+        if both.is_empty() && !bounded.is_empty() {
+            return Err(Failure::usage("no key with this prefix lies between START and END")
+                .hint("give START as a whole key, including the prefix"));
         }
+        Ok(both)
     }
 
     /// Returns the range of keys with this prefix. An empty prefix matches all user keys.

@@ -71,6 +71,13 @@ impl<'a> SplitLimits<'a> {
         }
     }
 
+    /// Returns true if a shard of this size would be split as soon as the cluster has one shard less.
+    pub fn is_split_after_merge(&self, live_bytes: u64) -> bool {
+        self.explicit.is_none()
+            && self.facts.shards == self.facts.wanted_leaders
+            && live_bytes >= SMALL_SPLIT_BYTES
+    }
+
     /// Returns true if the shard's sorted runs can be linked, so that neither a split nor a merge copies it.
     pub fn can_link(&self, shard: ShardId) -> bool {
         self.map.shard(shard).is_some_and(|shard| can_be_large(self.map, shard))

@@ -62,6 +62,8 @@ pub struct Facts {
     pub takers: BTreeSet<NodeId>,
     /// The nodes that must not receive replicas.
     pub avoided: BTreeSet<NodeId>,
+    /// True for some minutes after a node has joined a cluster whose overload had already proved to be no spike.
+    pub is_growing: bool,
     /// Whether balancing is in progress.
     pub phase: Phase,
 }

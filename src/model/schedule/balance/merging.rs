@@ -28,7 +28,8 @@ const PERIODS_BESIDE_NEWER: u32 = 3;
 /// Returns the (left, right) neighbors that can be merged if they stay as they are, in key order.
 pub fn merge_candidates(inputs: Inputs<'_>, limits: &SplitLimits<'_>) -> Vec<(ShardId, ShardId)> {
     let Inputs { map, settings, facts, .. } = inputs;
-    if settings.merge_after_ms == 0 {
+    let mut sizes = facts.shards.values().filter_map(|shard| shard.live_bytes);
+    if settings.merge_after_ms == 0 || sizes.any(|bytes| limits.is_split_after_merge(bytes)) {
         return Vec::new();
     }
     let mut shards: Vec<&Shard> = map.shards().filter(|shard| shard.id != ShardId::META).collect();

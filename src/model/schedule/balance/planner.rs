@@ -64,19 +64,22 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, is_forecast: bool) -> Vec<Step>
     let start = Layout::new(inputs, &groups);
     let busy = inputs.busy_nodes();
     let search = Search::new(&start, !busy.is_empty());
-    let mut layout = start.clone();
     let goal = if search.is_urgent { Goal::Relief } else { Goal::Load };
-    // A copy can take minutes, and its source has no spare capacity before it ends.
-    layout.during_copies(|layout| search.transfer(layout));
-    // The transfers that follow a move are planned again once that move has started.
-    let transfers: Vec<Step> = layout
-        .pieces
-        .iter()
-        .filter_map(|piece| transfer(&layout, piece, goal))
-        .take(TRANSFER_BATCH_MAX)
-        .collect();
-    let has_moves = search.run(&mut layout, Resource::Work) > 0;
-    let is_uneven = search.reverse(&mut layout) || has_moves || !transfers.is_empty();
+    let (mut layout, transfers, has_moves) = match search.fill(&start) {
+        Some(filled) => (filled, Vec::new(), true),
+        None => {
+            let mut layout = start.clone();
+            // A copy can take minutes, and its source has no spare capacity before it ends.
+            layout.during_copies(|layout| search.transfer(layout));
+            // The transfers that follow a move are planned again once that move has started.
+            let transfers = layout.pieces.iter().filter_map(|piece| transfer(&layout, piece, goal));
+            let transfers: Vec<Step> = transfers.take(TRANSFER_BATCH_MAX).collect();
+            let has_moves = search.run(&mut layout, Resource::Work) > 0;
+            (layout, transfers, has_moves)
+        }
+    };
+    let is_reversed = !layout.pieces.iter().any(Piece::has_large_copy) && search.reverse(&mut layout);
+    let is_uneven = is_reversed || has_moves || !transfers.is_empty();
     let division = if is_forecast { None } else { splitting::for_load(&start, &layout, search, &busy) };
     let step = |index: usize, site: usize, goal: Goal, action: Action| Step {
         shard: start.pieces[index].shard.id,
@@ -84,15 +87,18 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, is_forecast: bool) -> Vec<Step>
         goal,
         action,
     };
-    if let Some(Division { splits, layout: mut divided }) = division {
+    if let Some(Division { mut splits, layout: mut divided }) = division {
         // The large shards that stay whole need not wait for the splits.
         let is_split = |id: ShardId| splits.iter().any(|(index, _)| start.pieces[*index].shard.id == id);
         for piece in divided.pieces.iter_mut().filter(|piece| !piece.is_large() || is_split(piece.shard.id)) {
             piece.first_move = None;
         }
+        // A shard cannot be split while it is copied.
+        splits.retain(|(index, _)| start.pieces[*index].copied_to.is_none());
+        let transfers = if splits.is_empty() { transfers } else { Vec::new() };
         let split =
             |(index, points)| step(index, start.pieces[index].leader, Goal::Relief, Action::Split(points));
-        return splits.into_iter().map(split).chain(moves(&divided, goal, limits)).collect();
+        return splits.into_iter().map(split).chain(transfers).chain(moves(&divided, goal, limits)).collect();
     }
     if search.run(&mut layout, Resource::Bytes) == 0 && !is_uneven {
         let is_settled = !is_forecast && facts.phase != Phase::Relieving && map.jobs().all(has_final_voters);

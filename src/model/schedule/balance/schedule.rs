@@ -27,7 +27,7 @@ const ACTIVE_MS: u64 = 60_000;
 /// The large shards of an overloaded cluster wait only this long after the last join.
 const JOIN_DELAY_MS: u64 = 2_000;
 /// That shortcut ends this long after the join.
-const GROWTH_MS: u64 = 15_000;
+const PROMPT_MS: u64 = 15_000;
 /// Large copies keep their direction until none has started for this long.
 const DIRECTION_MS: u64 = 300_000;
 
@@ -79,6 +79,8 @@ impl Schedule {
         }
         facts.active = self.active_at_ms.keys().copied().collect();
         facts.phase = self.phase;
+        facts.is_growing = now_ms - self.members_since_ms <= PHASE_MAX_MS
+            && self.busy_since_ms.is_some_and(|since_ms| since_ms + START_DELAY_MS <= self.members_since_ms);
         if now_ms - self.last_copy_ms > DIRECTION_MS {
             self.givers.clear();
             self.takers.clear();
@@ -92,12 +94,6 @@ impl Schedule {
         self.givers.insert(from);
         self.takers.extend(to);
         self.last_copy_ms = now_ms;
-    }
-
-    /// Returns true shortly after a node has joined a cluster whose overload had already proved to be no spike.
-    pub fn is_growing(&self, now_ms: u64) -> bool {
-        now_ms - self.members_since_ms <= GROWTH_MS
-            && self.busy_since_ms.is_some_and(|since_ms| since_ms + START_DELAY_MS <= self.members_since_ms)
     }
 
     /// Returns the steps of a plan that are due.
@@ -121,8 +117,8 @@ impl Schedule {
         let lasted_ms = |step: &Step| now_ms - self.source_since_ms[&step.source];
         let has_begun =
             self.phase != Phase::Steady || plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS);
-        let is_prompt = self.is_growing(now_ms)
-            && now_ms - self.members_since_ms >= JOIN_DELAY_MS
+        let is_prompt = facts.is_growing
+            && (JOIN_DELAY_MS..=PROMPT_MS).contains(&(now_ms - self.members_since_ms))
             && map.members().all(|node| facts.nodes.contains_key(&node.id));
         let is_due = |step: &&Step| {
             let is_prompt = is_prompt && liveness.is_large(step.shard);

@@ -81,13 +81,25 @@ impl Search {
         steps
     }
 
-    /// Moves large replicas against their recent direction, if no other copy remains and the gain is worth it. Returns
-    /// true if it has made a step.
+    /// Returns the layout that results from moves without prior transfers, if they give a new node its first large
+    /// replica. A transfer among the old nodes would make the wrong replica leave, and cost a second copy.
+    pub fn fill<'a>(self, start: &Layout<'a>) -> Option<Layout<'a>> {
+        if !start.inputs.facts.is_growing {
+            return None;
+        }
+        let (mut filled, mut steps) = (start.clone(), 0);
+        while self.pass(&mut filled, Resource::Work, true, &mut steps) {}
+        let is_idle =
+            |at: usize| start.sites[at].pieces.iter().all(|it| start.pieces[*it].work.of_leader() == 0.0);
+        let fills = |piece: &Piece<'_>| {
+            piece.is_large() && piece.first_move.is_some_and(|it| !it.is_dependent && is_idle(it.to))
+        };
+        filled.pieces.iter().any(fills).then_some(filled)
+    }
+
+    /// Moves large replicas against their recent direction, if the gain is worth it. Returns true if it has made a step.
     pub fn reverse(self, layout: &mut Layout<'_>) -> bool {
-        if !self.keeps_direction
-            || layout.inputs.facts.takers.is_empty()
-            || layout.pieces.iter().any(Piece::has_large_copy)
-        {
+        if !self.keeps_direction || layout.inputs.facts.takers.is_empty() {
             return false;
         }
         let mut reversed = layout.clone();

@@ -46,9 +46,9 @@ pub(super) fn for_load<'a>(
     let smallest = start.available().map(|site| site.capacity(Resource::Work)).fold(f64::MAX, f64::min);
     let unit = smallest * start.mean_load(|piece| piece.work.of_leader());
     let share = smallest * start.mean_load(|it| it.work.leading + it.work.following * it.sites.len() as f64);
-    // A shard cannot be split while it is copied.
+    // A large shard that is being copied counts too, or the others would move whole in the meantime.
     let is_free = |piece: &Piece<'_>| {
-        start.inputs.map.job(piece.shard.id).is_none_or(has_final_voters)
+        (piece.has_large_copy() || start.inputs.map.job(piece.shard.id).is_none_or(has_final_voters))
             && start.inputs.facts.ledger.allows(piece.shard.id, Change::BalanceSplit)
     };
     // While whole shards move, only those are split whose leader would exceed a node's share.
@@ -56,8 +56,7 @@ pub(super) fn for_load<'a>(
     let mut limit: Option<f64> = None;
     let mut best = None;
     for size in PART_SIZES.into_iter().take(if has_copies { 1 } else { PART_SIZES.len() }) {
-        let parts =
-            |work: f64| if has_copies { (work / share - EQUAL_WITHIN).ceil() } else { work / (size * unit) };
+        let parts = |work: f64| if has_copies { fewest_parts(work / share) } else { work / (size * unit) };
         let free = start.pieces.iter().enumerate().filter(|(_, piece)| is_free(piece));
         let splits = free.map(|(index, piece)| (index, choose_points(piece, parts(piece.work.of_leader()))));
         let splits: Vec<(usize, Vec<SplitPoint>)> = splits.filter(|(_, it)| !it.is_empty()).collect();
@@ -77,6 +76,9 @@ pub(super) fn for_load<'a>(
             tried.split(*index, &ends.windows(2).map(|two| two[1] - two[0]).collect::<Vec<_>>());
         }
         search.continued().run(&mut tried, Resource::Work);
+        if !has_copies {
+            search.continued().reverse(&mut tried);
+        }
         if tried.cost() < *limit && tried.pieces.len() < SHARDS_MAX {
             // Smaller parts must be clearly better again.
             *limit = tried.cost() * 0.95;
@@ -84,6 +86,11 @@ pub(super) fn for_load<'a>(
         }
     }
     best
+}
+
+/// Returns the number of parts for a leader that has the work of `nodes` nodes, allowing a small excess.
+fn fewest_parts(nodes: f64) -> f64 {
+    (nodes - EQUAL_WITHIN).min(nodes / 1.05).ceil()
 }
 
 /// Returns the points that divide a piece into `parts` of equal work. A fraction stands for a smaller last part.

@@ -168,7 +168,7 @@ impl Planner {
 
         let mut size_limits = SplitLimits::new(map, &reports.machines);
         // New nodes lower the size limit, and those splits would delay the copies that relieve the old nodes.
-        if inputs.facts.phase == Phase::Relieving || self.schedule.is_growing(now_ms) {
+        if inputs.facts.phase == Phase::Relieving || inputs.facts.is_growing {
             size_limits.facts.wanted_leaders = size_limits.facts.wanted_leaders.min(size_limits.facts.shards);
         }
         if let Some(sizes) = self.resizing.begin_check(inputs, &size_limits, now_ms) {

@@ -54,10 +54,7 @@ fn grow(model: &mut Model, nodes: u64, interval_s: u64) -> Growth {
         efficiency: model.efficiency(),
     };
     println!("{nodes} nodes, {} shards: {growth:?}\n{:?}", model.leaders.len(), model.loads());
-    assert!(
-        growth.first_copy_ms <= 5_000 && growth.copied_bytes * 5 <= growth.needed_bytes * 6,
-        "{growth:?}"
-    );
+    assert!(growth.copied_bytes * 5 <= growth.needed_bytes * 6, "{growth:?}");
     growth
 }
 
@@ -68,7 +65,7 @@ fn saturated_nodes_grow_at_once_with_few_bytes() {
         let mut model = saturated(3);
         let growth = grow(&mut model, nodes, 0);
         assert!(growth.copied_bytes * 5 <= least_bytes * 6 && growth.efficiency > 0.95, "{growth:?}");
-        assert_eq!(model.leaders.len(), shards);
+        assert!(growth.first_copy_ms <= 5_000 && model.leaders.len() == shards, "{growth:?}");
     }
 }
 
@@ -116,6 +113,7 @@ fn three_nodes_grow_to_a_hundred() {
         let mut model = saturated(3);
         model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes *= 4);
         let growth = grow(&mut model, nodes, 0);
-        assert!(growth.efficiency > 0.7, "{nodes} nodes: {growth:?}");
+        // Each halving of a shard takes a round.
+        assert!(growth.first_copy_ms <= 8_000 && growth.efficiency > 0.7, "{nodes} nodes: {growth:?}");
     }
 }

@@ -140,7 +140,7 @@ impl Model {
         let members = self.cluster.nodes.values().filter(|node| node.state == NodeState::Member);
         let mut sums: BTreeMap<NodeId, f64> = members.map(|node| (node.id, 0.0)).collect();
         for shard in self.cluster.shards.values().skip(1) {
-            shard.replicas.iter().for_each(|it| *sums.get_mut(&it.node).unwrap() += of(shard.id, it.node));
+            shard.replicas.iter().for_each(|it| *sums.entry(it.node).or_default() += of(shard.id, it.node));
         }
         sums
     }

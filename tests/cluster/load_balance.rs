@@ -281,6 +281,8 @@ fn manual_moves_are_not_reversed_for_load() {
 
         let emptied = world.machine(3).id();
         let next_shard = || layout(&world).into_iter().find(|(_, it)| it.voters.contains(&emptied));
+        // The target of a migration leads before the map shows its vote.
+        world.until("the new node votes", LIMIT, || ready(next_shard().is_some())).await;
         let begin = Instant::now();
         let mut moved = BTreeSet::new();
         while let Some((shard, placement)) = next_shard() {

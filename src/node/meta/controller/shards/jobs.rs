@@ -49,7 +49,10 @@ impl Controller {
             if running.is_empty() && changes.wait_for(has_job).await.is_err() {
                 return;
             }
-            match self.metadata.leader_term() {
+            // Until a new leader has applied an entry of its term, it could start a slow step of a phase that is over.
+            let is_current =
+                |term: &u64| self.metadata.replica().is_ok_and(|meta| meta.applied().borrow().term == *term);
+            match self.metadata.leader_term().filter(is_current) {
                 Some(term) => {
                     // A step of an earlier term would reset the state that is kept for this one.
                     if std::mem::replace(&mut last_term, term) != term {

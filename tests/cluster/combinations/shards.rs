@@ -51,7 +51,7 @@ pub const OPERATIONS: &[Operation] = &[
         name: "migrate",
         // A shard holds several kinds, so one target for each shard is enough.
         targets: |kind| !kind.boundaries().is_empty(),
-        prepare: Some(|cluster| Box::pin(add_nodes(cluster))),
+        prepare: Some(|cluster| Box::pin(add_nodes_without_rebalancing(cluster))),
         run: |call| Box::pin(migrate(call)),
         ..MERGE
     },
@@ -132,6 +132,12 @@ async fn add_nodes(cluster: &Cluster) {
     }
     world.wait_until_replicated(admin).await;
     wait_until_idle(cluster, |_| true).await;
+}
+
+/// An automatic move could take the only node to which a shard can move.
+async fn add_nodes_without_rebalancing(cluster: &Cluster) {
+    cluster.world.configure(&cluster.admin, "rebalance", "0").await;
+    add_nodes(cluster).await;
 }
 
 /// Moves the leader's replica of the target's first shard.

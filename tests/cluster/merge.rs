@@ -283,7 +283,8 @@ fn busy_shards_are_split_by_load_and_one_hot_key_is_not() {
         assert!(explanation.contains("one key receives most of the requests"), "{explanation}");
         stop.set(true);
         let stop = Rc::new(Cell::new(false));
-        start_writers(&world, &client, &stop, |n| format!("a{n:04}"));
+        // The shortest boundary halves binary keys. With decimal ones, it can leave 40%, which needs no further split.
+        start_writers(&world, &client, &stop, |n| format!("a{:010b}", n * 1023 / 1000));
         world
             .until("the shard is split by load", Duration::from_secs(300), || async {
                 user_shard_count(&resharder).await >= before + 3

@@ -86,14 +86,7 @@ fn noise_does_not_prolong_balancing() {
 #[test]
 fn forecast_and_notes_name_the_moves() {
     let mut model = Model::grown(PUTS);
-    assert_eq!(
-        model
-            .with_inputs(|inputs| balance::forecast(inputs))
-            .iter()
-            .filter(|it| it.shard != ShardId::META)
-            .count(),
-        3
-    );
+    assert_eq!(model.with_inputs(balance::forecast).iter().filter(|it| it.shard != ShardId::META).count(), 3);
     let note = model.notes().remove(0);
     assert_eq!(
         note.text,

@@ -55,7 +55,7 @@ impl Lease {
         let id = self.claim.job;
         let started = Instant::now();
         while started.elapsed() < WAIT_TIMEOUT {
-            let status = self.client.get_job(GetJob { id, waits: true, is_caller: false }).await?;
+            let status = self.client.get_job(GetJob { id, waits: true, ..GetJob::default() }).await?;
             let is_ready = status.job.as_ref().is_some_and(|job| job.is_ready);
             self.check(status)?;
             if is_ready {

@@ -132,11 +132,14 @@ impl Client {
     ) -> Result<JobStatus, Error> {
         let mut advanced = (Instant::now(), (0, 0));
         let mut changed = 0;
+        // A caller needs a response to renew its lease, so its first request does not wait.
+        let mut get = GetJob { id, waits: !is_caller, is_caller, seen_at: 0 };
         let cause = loop {
-            let status = match self.get_job(GetJob { id, waits: true, is_caller }).await {
+            let status = match self.get_job(get).await {
                 Ok(status) => status,
                 Err(error) => break error,
             };
+            get = GetJob { waits: true, seen_at: status.sent_at, ..get };
             report(&status);
             let Some(job) = status.job.as_ref().filter(|job| job.is_active()) else { return Ok(status) };
             changed = job.counts().changed;

@@ -56,7 +56,7 @@ pub use wire::{
     RestoreChoice, RestoreReport,
 };
 
-/// How long after its last request the caller of a job still counts as waiting, in milliseconds.
+/// How long after the last response that it has confirmed the caller of a job still counts as waiting, in milliseconds.
 pub const CALLER_LEASE_MS: u64 = 500;
 /// How long a restore from a backup can go without a report from its client, in milliseconds.
 pub const RESTORE_LEASE_MS: u64 = 30_000;

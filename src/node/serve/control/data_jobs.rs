@@ -43,7 +43,11 @@ impl NodeRequestHandler {
             }
             Body::Get(get) => {
                 self.poll_job(*get, user, deadline).await;
-                statuses(Some(get.id))
+                let sent_at = if get.is_caller { self.clock.peek().0 } else { 0 };
+                statuses(Some(get.id)).map(|mut reply| {
+                    reply.jobs.iter_mut().for_each(|status| status.sent_at = sent_at);
+                    reply
+                })
             }
             Body::List(_) => statuses(None),
             Body::Order(order) => self.controller.order_job(order, user).await,
@@ -79,7 +83,10 @@ impl NodeRequestHandler {
         let mut views = self.view.watch();
         let Some(job) = self.view.current().data_jobs.get(get.id).cloned() else { return };
         if get.is_caller && job.is_deletion() && user.is_none_or(|user| user == job.user) {
-            self.controller.with_job_activity(job.id, |activity| activity.caller_seen_at = self.clock.peek());
+            // The arrival proves nothing: a request can be delayed until its caller has given up and written keys.
+            let seen_at = Timestamp(get.seen_at).min(self.clock.peek());
+            self.controller
+                .with_job_activity(job.id, |it| it.caller_seen_at = it.caller_seen_at.max(seen_at));
         }
         if get.waits {
             let now = Instant::now();

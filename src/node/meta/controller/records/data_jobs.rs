@@ -460,6 +460,7 @@ impl Controller {
             JobStatus {
                 job: Some(job),
                 phase: phase.into(),
+                sent_at: 0,
                 done,
                 total,
                 retry_cause,

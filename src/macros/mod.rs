@@ -37,7 +37,7 @@ pub fn compile_once(option: TokenStream, item: TokenStream) -> TokenStream {
         "local" => quote!(),
         _ => return quote!(compile_error!("the only option of `compile_once` is `local`");).into(),
     };
-    let ItemFn { attrs, vis, mut sig, block } = parse_macro_input!(item);
+    let ItemFn { attrs, vis, mut sig, block, .. } = parse_macro_input!(item);
     let mut inputs = Inputs::default();
     sig.inputs.iter_mut().for_each(|input| inputs.visit_fn_arg_mut(input));
     if sig.asyncness.take().is_none() || inputs.is_generic || sig.generics.type_params().next().is_some() {
@@ -91,10 +91,10 @@ impl VisitMut for Inputs {
     }
 
     fn visit_receiver_mut(&mut self, receiver: &mut syn::Receiver) {
-        self.visit_type_mut(&mut receiver.ty);
-        if let Some((_, lifetime @ None)) = &mut receiver.reference {
-            *lifetime = self.elided.first().cloned();
+        if let syn::ReceiverKind::Reference(_, lifetime, _) = &mut receiver.kind {
+            lifetime.get_or_insert_with(|| parse_quote!('_));
         }
+        visit_mut::visit_receiver_mut(self, receiver);
     }
 
     fn visit_type_reference_mut(&mut self, reference: &mut syn::TypeReference) {
@@ -109,5 +109,5 @@ impl VisitMut for Inputs {
     // The lifetimes in `Fn(&T)` and `fn(&T)` belong to each call of that function.
     fn visit_parenthesized_generic_arguments_mut(&mut self, _: &mut syn::ParenthesizedGenericArguments) {}
 
-    fn visit_type_bare_fn_mut(&mut self, _: &mut syn::TypeBareFn) {}
+    fn visit_type_fn_ptr_mut(&mut self, _: &mut syn::TypeFnPtr) {}
 }

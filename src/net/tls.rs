@@ -18,6 +18,10 @@ use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 use super::identity::{Identity, Trust};
 
 /// Returns the crypto provider for all TLS connections, which is ring.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but the alternative adds a large C library"
+)]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

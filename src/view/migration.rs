@@ -103,7 +103,7 @@ impl MigrationView {
             bytes_total: status.bytes_total,
             bytes_per_s: if state == MigrationState::Paused { 0 } else { status.bytes_per_s },
             seconds_left: some(status.left_ms).filter(|_| is_copying).map(|ms| ms.div_ceil(1000)),
-            write_pause_us: Some(status.write_pause_us).filter(|_| has_paused),
+            write_pause_us: has_paused.then_some(status.write_pause_us),
             keep_p99_us: some(status.keep_p99_us),
             p99_before_us: some(status.p99_before_us),
             p99_during_us: some(status.p99_during_us),

@@ -463,7 +463,8 @@ fn guarded_items(text: &str) -> Vec<(usize, String)> {
 fn guard_names(item: &str) -> impl Iterator<Item = (&str, bool)> {
     let (_, guards) = item.rsplit_once("guarded by ").unwrap_or_default();
     let parts: Vec<&str> = guards.split('`').collect();
-    let pairs: Vec<_> = parts.chunks_exact(2).map(|pair| (pair[1], !pair[0].ends_with("in "))).collect();
+    let pairs: Vec<_> =
+        parts.as_chunks::<2>().0.iter().map(|pair| (pair[1], !pair[0].ends_with("in "))).collect();
     pairs.into_iter()
 }
 

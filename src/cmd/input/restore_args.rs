@@ -56,7 +56,7 @@ impl RestoreArgs {
                 || Failure::usage(format!("there is no database {number}")).hint("a number from 0 to 15");
             ranges.push(Database::new(*number).ok_or_else(unknown)?.range());
         }
-        for pair in self.range.chunks_exact(2) {
+        for pair in self.range.as_chunks::<2>().0 {
             let bounds = parse_bound(&naming.bytes(&pair[0])?).zip(parse_bound(&naming.bytes(&pair[1])?));
             let (start, end) = bounds.filter(|(start, end)| start < end).ok_or_else(|| {
                 Failure::usage("invalid --range")

@@ -42,8 +42,11 @@ fn json_element(element: &Element) -> Value {
             vec![json_field("member", member), json_field("score", score.to_string().as_bytes())]
         }
         Element::Entry(_, id, fields) => {
-            let pairs =
-                fields.chunks_exact(2).map(|it| json_element(&Element::Field(it[0].clone(), it[1].clone())));
+            let pairs = fields
+                .as_chunks::<2>()
+                .0
+                .iter()
+                .map(|it| json_element(&Element::Field(it[0].clone(), it[1].clone())));
             vec![json_field("id", id.to_string().as_bytes()), ("fields".to_owned(), pairs.collect())]
         }
     };

@@ -93,7 +93,7 @@ fn tls_config(ca: Option<&Path>) -> Result<Arc<ClientConfig>, Failure> {
     if roots.is_empty() {
         return Err(without_ca(format!("{} contains no certificate in PEM format", path.display())));
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(nodenomad_net::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().expect("ring supports the default versions");
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
 }

@@ -33,7 +33,7 @@ pub fn parse_prefix(text: &[u8]) -> Option<(f64, usize)> {
     let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
     let skipped = text.iter().take_while(|byte| byte.is_ascii_whitespace() || **byte == 0x0b).count();
     let length = text[skipped..].iter().take_while(is_part).count();
-    let mut copy: SmallVec<[u8; 64]> = SmallVec::from_slice(&text[skipped..skipped + length]);
+    let mut copy: SmallVec<u8, 64> = SmallVec::from(&text[skipped..skipped + length]);
     copy.push(0);
     let start = copy.as_ptr().cast::<c_char>();
     let mut end = std::ptr::null_mut();

@@ -52,7 +52,7 @@ pub struct InlineBackoff(AtomicU8);
 impl InlineBackoff {
     /// Counts a run, and returns whether it should be tried inline.
     pub fn should_try(&self) -> bool {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |runs| runs.checked_sub(1)).is_err()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |runs| runs.checked_sub(1)).is_err()
     }
 
     pub fn record_failure(&self) {

@@ -181,7 +181,7 @@ pub unsafe fn arguments<'a>(
     state: *mut lua_State,
     count: c_int,
     tables: &'a [Value],
-) -> SmallVec<[Argument<'a>; 8]> {
+) -> SmallVec<Argument<'a>, 8> {
     let mut tables = tables.iter();
     // SAFETY: guaranteed by the caller.
     let all = (1..=count).map(|index| match unsafe { argument(state, index) } {

@@ -160,7 +160,7 @@ impl Evaluator<'_> {
 
     fn case(&mut self, parts: &[Expr]) -> Result<Value, GraphError> {
         let operand = parts.len().is_multiple_of(2).then(|| self.evaluate(&parts[0])).transpose()?;
-        for branch in parts[usize::from(operand.is_some())..].chunks_exact(2) {
+        for branch in parts[usize::from(operand.is_some())..].as_chunks::<2>().0 {
             let when = self.evaluate(&branch[0])?;
             self.read(std::slice::from_ref(&when))?;
             if operand.as_ref().map_or_else(|| truth(&when), |operand| Ok(operand.equals(&when)))?

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use redb::BackendError;
 
 use nodenomad_machine::disk::DiskFile;
 
@@ -112,14 +113,14 @@ impl std::fmt::Debug for ChecksumBackend {
 }
 
 impl redb::StorageBackend for ChecksumBackend {
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.file.len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let (block, end) = (BLOCK_BYTES as u64, offset + out.len() as u64);
         if offset.is_multiple_of(block) && end.is_multiple_of(block) {
-            return self.read_blocks(offset, out);
+            return Ok(self.read_blocks(offset, out)?);
         }
         // Unaligned reads are rare and occur only for redb's header.
         let from = offset - offset % block;
@@ -130,18 +131,18 @@ impl redb::StorageBackend for ChecksumBackend {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut checksums = self.checksums.lock();
         // The checksum of a partial last block changes with the length.
         checksums.truncate((len.min(self.file.len()?) / BLOCK_BYTES as u64) as usize);
-        self.file.set_len(len)
+        Ok(self.file.set_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.file.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let (begin, end) = (offset as usize, offset as usize + data.len());
         let blocks = begin / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
         let is_whole = |n: usize| n * BLOCK_BYTES >= begin && (n + 1) * BLOCK_BYTES <= end;
@@ -150,7 +151,7 @@ impl redb::StorageBackend for ChecksumBackend {
         // Verify partially overwritten blocks first. Otherwise existing corruption would get a valid checksum.
         for (n, sum) in blocks.clone().zip(known.iter().copied()) {
             if !is_whole(n) && sum != 0 && self.read_checksum(n)? != sum {
-                return Err(self.corruption_error(format!("checksum mismatch in block {n}")));
+                return Err(self.corruption_error(format!("checksum mismatch in block {n}")).into());
             }
         }
         // If the write fails, the contents of these blocks are unknown.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use prost::Message;
 use redb::{
-    Builder, Database, Durability, ReadOnlyTable, ReadableDatabase, TableDefinition, WriteTransaction,
+    Builder, Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition,
+    WriteTransaction,
 };
 
 use nodenomad_machine::disk::{Disk, DiskFile, newer_format_error};

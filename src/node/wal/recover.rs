@@ -272,7 +272,7 @@ fn scan_segment(segment: &Segment, content: &Bytes, limit: SegmentEnd, replay: &
                 let affected = match &corrupt {
                     Some(head) => Some(&head.own),
                     // The next batch identifies the affected groups only if exactly one batch was lost.
-                    None => Some(&next.before).filter(|_| next.previous == at),
+                    None => (next.previous == at).then_some(&next.before),
                 };
                 match affected {
                     Some(affected) => replay.mark_in_doubt(number, at, what, affected),

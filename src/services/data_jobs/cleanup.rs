@@ -77,7 +77,7 @@ impl Worker for JobCleanup {
                 }
                 Cleanup::DeleteRecord => {}
             }
-            changes.push((job, Some(after).filter(|_| *step != Cleanup::DeleteRecord)));
+            changes.push((job, (*step != Cleanup::DeleteRecord).then_some(after)));
         }
         delete_rows(&self.0.client().await.in_background(), &expired).await.map_err(request_failed)?;
         let cleaned = node.requests.controller.clean_jobs(&changes).await;

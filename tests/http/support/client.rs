@@ -113,7 +113,10 @@ impl Http {
         let cas: Value = serde_json::from_str(&cluster.nomad(&["cert", "ca", "-o", "json"])).unwrap();
         let (ca, mut roots) = (cas["gateway_certificate"].as_str().unwrap(), RootCertStore::empty());
         roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(nodenomad_net::tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
         let config = match context {
             None => builder.with_no_client_auth(),
             Some(file) => {

@@ -75,7 +75,7 @@ impl HttpTransport {
     ) -> Result<HttpTransport, reqwest::Error> {
         let Timeouts { idle_timeout, first_contact_timeout, .. } = timeouts;
         // This has no effect if a provider is already installed.
-        _ = rustls::crypto::ring::default_provider().install_default();
+        _ = std::sync::Arc::unwrap_or_clone(nodenomad_net::tls::provider()).install_default();
         let client = client
             .user_agent(concat!("nomad/", env!("CARGO_PKG_VERSION")))
             .redirect(reqwest::redirect::Policy::none())

@@ -433,7 +433,7 @@ async fn invalid_replies_of_a_credential_service_are_errors() {
 async fn untrusted_certificate_fails_without_retry() {
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = identity.signing_key.serialize_der().try_into().unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = nodenomad_net::tls::provider();
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config =
         config.unwrap().with_no_client_auth().with_single_cert(vec![identity.cert.into()], key).unwrap();

@@ -161,7 +161,7 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
         } else if id == "edgelabel" && name == "Edge Label" {
             self.producer = Producer::Gephi;
         }
-        let name = Some(name).filter(|_| !attributes.contains_key("yfiles.type"));
+        let name = (!attributes.contains_key("yfiles.type")).then_some(name);
         let domain = attributes.remove("for").unwrap_or_else(|| "all".to_owned());
         let is_list = attributes.contains_key("attr.list");
         self.keys.entry(id).or_default().push(Key { name, domain, kind, is_list, default });
@@ -397,7 +397,7 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
 }
 
 fn to_token(event: Event<'_>) -> Result<Token, Failure> {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let text = str::to_owned;
     Ok(match event {
         Event::Start(tag) | Event::Empty(tag) => {
             Token::Start(text(tag.local_name().as_ref()), attributes(&tag)?)
@@ -418,7 +418,7 @@ fn attributes(tag: &BytesStart<'_>) -> Result<Attributes, Failure> {
     let parsed = tag.attributes().map(|attribute| {
         let attribute = attribute.map_err(invalid)?;
         let value = attribute.normalized_value(XmlVersion::Implicit1_0).map_err(invalid)?;
-        Ok((String::from_utf8_lossy(attribute.key.as_ref()).into_owned(), value.into_owned()))
+        Ok((attribute.key.as_ref().to_owned(), value.into_owned()))
     });
     parsed.collect()
 }

@@ -96,7 +96,7 @@ impl ExportConfig {
 
     fn client(&self) -> Result<reqwest::Client, String> {
         // This has no effect if a provider is already installed.
-        _ = rustls::crypto::ring::default_provider().install_default();
+        _ = std::sync::Arc::unwrap_or_clone(nodenomad_net::tls::provider()).install_default();
         let client = reqwest::Client::builder()
             .user_agent(concat!("nomad/", env!("CARGO_PKG_VERSION")))
             .default_headers(self.headers.clone())

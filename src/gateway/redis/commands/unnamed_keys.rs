@@ -63,7 +63,7 @@ pub fn ranges(command: Command, args: &[Bytes], database: Database) -> Vec<(Verb
         Command::Dbsize | Command::Randomkey => vec![(Verb::Read, database.range())],
         Command::Keys => vec![(Verb::Read, glob::range(database, &args[1]))],
         Command::Scan => {
-            let option = args[2..].chunks_exact(2).rfind(|option| is_keyword(&option[0], "MATCH"));
+            let option = args[2..].as_chunks::<2>().0.iter().rfind(|option| is_keyword(&option[0], "MATCH"));
             vec![(Verb::Read, glob::range(database, option.map_or(&b"*"[..], |option| &option[1])))]
         }
         Command::Sort | Command::SortRo => {

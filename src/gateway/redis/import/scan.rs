@@ -264,7 +264,8 @@ impl KeyScan {
             }
             (Step::FieldTimes(page, cursor), Array(times)) if 2 * times.len() == page.len() => {
                 // -2 is a field that no longer exists, and -1 one that does not expire.
-                let fields = page.chunks_exact(2).zip(&times).filter(|(_, time)| **time != Integer(-2));
+                let fields =
+                    page.as_chunks::<2>().0.iter().zip(&times).filter(|(_, time)| **time != Integer(-2));
                 elements.extend(
                     fields.map(|(it, time)| Element::Field(it[0].clone(), it[1].clone(), number(time))),
                 );

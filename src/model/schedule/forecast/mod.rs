@@ -182,7 +182,7 @@ impl DryRun<'_> {
         }
         let old: Vec<u64> = shard.voters().map(|voter| voter.id.0).collect();
         let mut new: Vec<u64> = proposal.voters.iter().map(|voter| voter.0).collect();
-        new.extend(Some(fresh.0).filter(|_| proposal.add_votes));
+        new.extend(proposal.add_votes.then_some(fresh.0));
         let added =
             |node: NodeId| ReplicaRecord { replica: fresh.0, node: node.0, ..ReplicaRecord::default() };
         record.replicas.extend(proposal.add.map(added));

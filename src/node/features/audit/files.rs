@@ -108,7 +108,7 @@ impl AuditFiles {
     fn open(&self) -> io::Result<CurrentFile> {
         let Some(number) = self.numbers()?.pop() else { return self.rotate(1) };
         let file = self.disk.open(&path(number), false)?;
-        let (len, mut end) = (file.len()?, [b'\n']);
+        let (len, mut end) = (file.len()?, *b"\n");
         if len > 0 {
             file.read_at(len - 1, &mut end)?;
         }

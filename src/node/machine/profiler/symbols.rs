@@ -33,21 +33,21 @@ impl Symbols {
         let (entry, sections_at, count) =
             (field(&header, 24..32), field(&header, 40..48), field(&header, 60..62));
         let sections = read(sections_at, count * SECTION_BYTES)?;
-        let sections: Vec<&[u8]> = sections.chunks_exact(SECTION_BYTES).collect();
+        let (sections, _) = sections.as_chunks::<SECTION_BYTES>();
         let table =
-            sections.iter().find(|section| field(section, 4..8) == SHT_SYMTAB).ok_or_else(stripped)?;
+            sections.iter().find(|section| field(*section, 4..8) == SHT_SYMTAB).ok_or_else(stripped)?;
         let strings = sections.get(field(table, 40..44)).ok_or_else(stripped)?;
         let mut content = |section: &[u8]| read(field(section, 24..32), field(section, 32..40));
         let (table, names) = (content(table)?, content(strings)?);
         // SAFETY: the call takes and returns only integers.
         let load_bias = (unsafe { libc::getauxval(libc::AT_ENTRY) } as usize).wrapping_sub(entry);
-        let is_function = |symbol: &&[u8]| symbol[4] & 0xf == STT_FUNC && field(symbol, 8..16) != 0;
-        let function = |symbol: &[u8]| {
+        let is_function =
+            |symbol: &&[u8; SYMBOL_BYTES]| symbol[4] & 0xf == STT_FUNC && field(*symbol, 8..16) != 0;
+        let function = |symbol: &[u8; SYMBOL_BYTES]| {
             let start = field(symbol, 8..16).wrapping_add(load_bias);
             (start..start + field(symbol, 16..24), field(symbol, 0..4))
         };
-        let mut functions: Vec<_> =
-            table.chunks_exact(SYMBOL_BYTES).filter(is_function).map(function).collect();
+        let mut functions: Vec<_> = table.as_chunks().0.iter().filter(is_function).map(function).collect();
         functions.sort_unstable_by_key(|(addresses, _)| addresses.start);
         // Functions in assembly, such as musl's `memcpy`, can have no size. They end where the next one starts.
         for next in 1..functions.len() {

@@ -112,7 +112,7 @@ impl Controller {
                 Body::ConfigSet(set) => self.config_set(set, user).await,
                 Body::ConfigGet(_) => self.config_get(),
                 Body::ClassChange(change) => {
-                    Box::pin(self.class_change(change, Some(user).filter(|_| !is_member), caller.job)).await
+                    Box::pin(self.class_change(change, (!is_member).then_some(user), caller.job)).await
                 }
                 Body::ClassProgress(progress) => self.class_progress(&progress.prefix),
                 Body::NodeOrder(order) => self.node_order(order, user).await,
@@ -127,11 +127,9 @@ impl Controller {
                 Body::PlanList(_) => self.plan_list(),
                 Body::PlanStop(stop) => self.plan_stop(PlanId(stop.id)).await,
                 Body::View(view) => {
-                    Box::pin(self.view_request(view, Some(user).filter(|_| !is_member), caller.job)).await
+                    Box::pin(self.view_request(view, (!is_member).then_some(user), caller.job)).await
                 }
-                Body::Feed(feed) => {
-                    Box::pin(self.feed_request(feed, Some(user).filter(|_| !is_member))).await
-                }
+                Body::Feed(feed) => Box::pin(self.feed_request(feed, (!is_member).then_some(user))).await,
                 Body::MetaGet(get) => self.meta_get(get),
                 Body::MigrationBegin(begin) => self.migration_begin(begin, user).await,
                 Body::MigrationOrder(order) => self.migration_order(order, user).await,

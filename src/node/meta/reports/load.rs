@@ -61,8 +61,7 @@ impl NodeReports {
                 leader: seen.leader,
                 work: Work::default(),
                 per_s: received.traffic.per_s(seen.leader, *shard, ReplicaId(seen.status.replica)),
-                live_bytes: Some(seen.status.bytes)
-                    .filter(|_| seen.status.birth == 0 && !seen.status.has_foreign),
+                live_bytes: (seen.status.birth == 0 && !seen.status.has_foreign).then_some(seen.status.bytes),
                 split_points: Ok(Vec::new()),
                 region: None,
             };

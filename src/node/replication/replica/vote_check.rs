@@ -135,7 +135,7 @@ type Responder = oneshot::Sender<Option<ConfirmedLeadership>>;
 /// The reads of one shard that share a check.
 #[derive(Default)]
 struct Readers {
-    responders: SmallVec<[Responder; 2]>,
+    responders: SmallVec<Responder, 2>,
     wake: Wake,
 }
 

@@ -119,7 +119,7 @@ impl TreeFile {
         }
         let start = Bound::Included(range.start.as_bytes());
         let end = range.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(end.as_bytes()));
-        let rows = ReadableTable::range::<&[u8]>(&self.latest, (start, end))?;
+        let rows = self.latest.range((start, end))?;
         Ok(Box::new(rows.map(|row| {
             let (key, stored) = row?;
             Ok((stored_key(key.value())?, self.version(stored.value())?))
@@ -140,7 +140,7 @@ impl TreeFile {
         for table in self.history.iter().filter(|_| !range.is_empty()) {
             let start = Bound::Included((range.start.as_bytes(), 0));
             let end = range.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded((end.as_bytes(), 0)));
-            let rows = ReadableTable::range::<(&[u8], u64)>(table, (start, end))?;
+            let rows = table.range((start, end))?;
             sources.push(Box::new(rows.map(|row| {
                 let (key, replaced) = row?;
                 let (stored, until) = record::decode_replaced(replaced.value())?;

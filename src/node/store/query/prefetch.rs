@@ -28,7 +28,7 @@ impl Store {
     /// Whether the next batch of entries should be passed to [`Store::prefetch`]. Call this once for each batch.
     pub fn take_prefetch(&self) -> bool {
         let batches = &self.shared.prefetch_batches;
-        batches.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        batches.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     /// Reads the keys that applying `entries` may read. Errors are left for [`Store::apply`] to report, but a

@@ -40,7 +40,7 @@ impl Sketch {
         let parts = value.split_at_checked(HEADER_BYTES).filter(|(header, _)| header.starts_with(MAGIC));
         match parts.map(|(header, body)| (header[MAGIC.len()], body)) {
             Some((DENSE, body)) if body.len() == DENSE_BYTES => {
-                let registers = body.chunks_exact(3).flat_map(|bytes| {
+                let registers = body.as_chunks::<3>().0.iter().flat_map(|bytes| {
                     let word = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
                     [word, word >> 6, word >> 12, word >> 18].map(|bits| bits as u8 & 0x3f)
                 });
@@ -62,7 +62,7 @@ impl Sketch {
         let (encoding, body) = match self.encode_runs() {
             Some(runs) => (SPARSE, runs),
             None => {
-                let packed = self.registers.chunks_exact(4).flat_map(|four| {
+                let packed = self.registers.as_chunks::<4>().0.iter().flat_map(|four| {
                     [four[0] | four[1] << 6, four[1] >> 2 | four[2] << 4, four[2] >> 4 | four[3] << 2]
                 });
                 (DENSE, packed.collect())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use openraft::ServerState;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::raft::types::StoredMembership;
 use nodenomad_model::id::NodeId;
@@ -24,7 +24,7 @@ pub enum Wake {
 }
 
 /// Voters with their nodes. Each check lists them for each shard, so usual numbers need no allocation.
-pub type Voters = SmallVec<[(u64, NodeId); 2]>;
+pub type Voters = SmallVec<(u64, NodeId), 2>;
 
 /// A replica's claim that it is still the leader.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct LeaderClaim {
     pub confirmed: ConfirmedLeadership,
     members: Arc<StoredMembership>,
     /// The distinct replicas that hold the leader's vote, including the leader.
-    acked_by: SmallVec<[u64; 3]>,
+    acked_by: SmallVec<u64, 3>,
 }
 
 impl LeaderClaim {
@@ -150,7 +150,7 @@ impl Group {
             index: applied.index.max(announced_commit),
             log_end: log.last.map_or(0, |last| last.index),
         };
-        Some(LeaderClaim { vote, confirmed, members, acked_by: smallvec![own] })
+        Some(LeaderClaim { vote, confirmed, members, acked_by: SmallVec::from([own]) })
     }
 
     /// Returns true if an abandoned proposal may still be applied.
@@ -176,7 +176,7 @@ mod tests {
         let members = StoredMembership::new(None, Membership::new(sets, nodes).unwrap());
         let vote = Vote { term: 3, replica: own, committed: true };
         let confirmed = ConfirmedLeadership { term: 3, index: 0, log_end: 0 };
-        LeaderClaim { vote, confirmed, members: Arc::new(members), acked_by: smallvec![own] }
+        LeaderClaim { vote, confirmed, members: Arc::new(members), acked_by: SmallVec::from([own]) }
     }
 
     /// Returns how many acknowledgements from `order` the claim needs to reach a quorum.

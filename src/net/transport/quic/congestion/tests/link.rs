@@ -164,7 +164,7 @@ fn configs(class: Class) -> (ClientConfig, ServerConfig) {
     let certificate = params.self_signed(&key).unwrap().der().clone();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate.clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::tls::provider();
     let client = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -131,7 +131,7 @@ class CommandContender:
         if self._process:
             self._process.kill()
 
-    def _write(self, process: "subprocess.Popen[bytes]", key: str) -> Outcome:
+    def _write(self, process: subprocess.Popen[bytes], key: str) -> Outcome:
         assert process.stdin
         assert process.stdout
         with contextlib.suppress(BrokenPipeError):

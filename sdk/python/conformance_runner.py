@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import nodenomad as nn
 from nodenomad import aio
@@ -22,7 +22,6 @@ from nodenomad._threads import run
 Json = dict[str, Any]
 Client = nn.Client | aio.Client
 Leases = dict[str, nn.Lease | aio.Lease]
-T = TypeVar("T")
 # An incomplete batch also has the type of its cause, so it comes first.
 ERROR_TYPES = {
     nn.IncompleteBatchError: "incomplete_batch",
@@ -84,11 +83,11 @@ class Feed:
         self._thread.shutdown(wait=False)
 
 
-async def collect(items: Iterator[T] | AsyncIterator[T]) -> list[T]:
+async def collect[T](items: Iterator[T] | AsyncIterator[T]) -> list[T]:
     return [item async for item in items] if isinstance(items, AsyncIterator) else list(items)
 
 
-async def done(result: Awaitable[T] | T) -> T:
+async def done[T](result: Awaitable[T] | T) -> T:
     return await result if inspect.isawaitable(result) else result
 
 

@@ -10,9 +10,7 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _PREFACE_BYTES = 24
 _HEADER_BYTES = 9
@@ -32,7 +30,7 @@ class Loss:
 
 
 class _Connection:
-    def __init__(self, proxy: "_Proxy", client: asyncio.StreamWriter) -> None:
+    def __init__(self, proxy: _Proxy, client: asyncio.StreamWriter) -> None:
         self._proxy = proxy
         self._writers = [client]
         # The calls whose response will be lost, with the number of bytes that may still pass.
@@ -164,5 +162,5 @@ class Proxies:
 
         self._run(cut_all())
 
-    def _run(self, action: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, action: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(action, self._loop).result()

@@ -102,7 +102,7 @@ class Runner:
             try:
                 response = json.loads(line)
                 self._pending.pop(response.pop("id")).set_result(response)
-            except (ValueError, KeyError, AttributeError, TypeError):
+            except ValueError, KeyError, AttributeError, TypeError:
                 reason = f"printed something that is not a response: {line[:200]!r}"
                 break
         self._failure = ConformanceError(f"the {self.language} runner {reason}")

@@ -5,7 +5,7 @@ import gc
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import pytest
@@ -15,7 +15,6 @@ import nodenomad as nn
 from nodenomad import _liveness, aio
 from nodenomad._proto import kv_pb2
 
-T = TypeVar("T")
 DONE = kv_pb2.IncrResponse(value=1, ts=200)
 COMMITTED = kv_pb2.TxnResponse(done=True, ts=200)
 
@@ -49,7 +48,7 @@ async def cancel_when(condition: Callable[[], object], call: Coroutine[Any, Any,
     assert task.cancelled()
 
 
-async def read_with_cancellations(stream: aio.Stream[T], count: int) -> list[T]:
+async def read_with_cancellations[T](stream: aio.Stream[T], count: int) -> list[T]:
     """Cancels each read after 0 to 6 turns of the event loop, so that cancellations hit every step of a read."""
     items: list[T] = []
     attempts = 0

@@ -1,7 +1,6 @@
 // Which failures are retried, with which write ID, and what the caller learns.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
 import { test } from "node:test";
 
 import { status as Status } from "@grpc/grpc-js";
@@ -140,7 +139,7 @@ test("a write carries a recent timestamp", async () => {
 test("a hook that throws does not fail the write or silence other hooks", async () => {
   const calls: CallEvent[] = [];
   const hooks = [{ onCall: () => assert.fail("broken hook") }, { onCall: (event: CallEvent) => calls.push(event) }];
-  const warned = once(process, "warning");
+  const warned = new Promise<Error>((resolve) => process.once("warning", resolve));
   await new ScriptedCluster([lost, done], { hooks }).client.put("k", "v");
   assert.deepEqual(calls.at(-1), { method: "put", attempts: 2, durationMs: 5, ok: true });
   assert.match(String(await warned), /broken hook/);

@@ -1,10 +1,11 @@
 """The public methods of the synchronous client."""
 
+import builtins
 import inspect
 import os
 import threading
 from collections.abc import Callable, Generator, Iterable, Mapping
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from . import _feed, _kv, _lock, _pubsub
 from ._batch import Batch, BatchWriter
@@ -25,8 +26,6 @@ from ._threads import Stream, ThreadRuntime, iterate, run
 from ._transaction import Transaction, TransactionRun
 from ._turn import Turn
 from ._watch import Watch, WatchCursor
-
-T = TypeVar("T")
 
 
 class Client(Session[ThreadRuntime]):
@@ -71,7 +70,7 @@ class Client(Session[ThreadRuntime]):
 
     def get_many(
         self, keys: Iterable[Data], *, at: int | None = None, skip_renewal: bool = False, timeout: float | None = None
-    ) -> list[Row | None]:
+    ) -> builtins.list[Row | None]:
         """Returns the rows of up to 1,024 keys, in the order of the keys. Keys on disk are read from one snapshot."""
         return run(_kv.get_many(self._retrier, keys, at, skip_renewal, timeout))
 
@@ -155,7 +154,7 @@ class Client(Session[ThreadRuntime]):
         """Atomically executes `then` if all conditions hold, and `otherwise` if not. A branch can use a key once."""
         return run(_kv.txn(self._retrier, conditions, then, otherwise, timeout))
 
-    def transaction(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def transaction[T](self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
         """Runs `function` as a serializable transaction, and returns its result.
 
         After a conflict, the function runs again, so it should have no other side effects. It never runs again after
@@ -194,7 +193,7 @@ class Client(Session[ThreadRuntime]):
         keys_only: bool = False,
         at: int | None = None,
         timeout: float | None = None,
-    ) -> Generator[Row, None, None]:
+    ) -> Generator[Row]:
         """Iterates over the keys with `prefix`, or from `start` (inclusive) to `end` (exclusive), at one snapshot.
 
         The timeout applies to each page. The iterator raises `HistoryExpiredError` if its snapshot expires.
@@ -216,7 +215,7 @@ class Client(Session[ThreadRuntime]):
         on_warning: OnWarning | None = None,
         strict: bool = False,
         timeout: float | None = None,
-    ) -> Generator[dict[str, Any], None, None]:
+    ) -> Generator[dict[str, Any]]:
         """Runs a statement of the SQL subset at one snapshot, and iterates over its rows as dictionaries.
 
         `parameters` has the JSON value of each `$name`. The timeout applies to each page. If the stream breaks after

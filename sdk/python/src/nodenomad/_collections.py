@@ -1,7 +1,7 @@
 """Sets, maps and lists. A collection is the value of one key, and a missing key counts as an empty collection."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Generic, Literal, TypedDict, TypeVar, Unpack
+from typing import Literal, TypedDict, Unpack
 
 from ._methods import READ, UPDATE
 from ._operations import Data, Ttl, to_bytes, ttl_ms
@@ -10,7 +10,6 @@ from ._results import UpdateResult
 from ._retry import Retrier
 from ._threads import iterate, run
 
-T = TypeVar("T")
 Entries = Mapping[str, Data] | Mapping[bytes, Data] | Mapping[Data, Data]
 _TYPES = {"set": pb.COLLECTION_TYPE_SET, "map": pb.COLLECTION_TYPE_MAP, "list": pb.COLLECTION_TYPE_LIST}
 
@@ -53,7 +52,7 @@ def fields(entries: Entries) -> list[pb.CollectionElement]:
     return [pb.CollectionElement(name=to_bytes(name), value=to_bytes(value)) for name, value in entries.items()]
 
 
-class CollectionCursor(Generic[T]):
+class CollectionCursor[T]:
     """Reads all pages at the timestamp of the first."""
 
     def __init__(
@@ -94,7 +93,7 @@ class CollectionCalls:
 
     async def update(
         self,
-        operation: "pb.CollectionOperation.ValueType",
+        operation: pb.CollectionOperation.ValueType,
         elements: list[pb.CollectionElement],
         by: int = 0,
         /,
@@ -121,7 +120,7 @@ class CollectionCalls:
         elements = (await self.retrier().read(READ, request, self.retrier().deadline(timeout))).elements
         return elements[0].value if elements else None
 
-    def scan(
+    def scan[T](
         self,
         decode: Callable[[pb.CollectionElement], T],
         *,

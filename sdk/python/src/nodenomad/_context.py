@@ -7,13 +7,12 @@ import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from ._errors import ContextError
 from ._runtime import log
 
 _EXPORT = "nomad context export --sdk"
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +54,7 @@ class Context:
         except ValueError as error:
             raise _unreadable(path, error) from error
 
-        def read(name: str, kind: type[T]) -> T | None:
+        def read[T](name: str, kind: type[T]) -> T | None:
             value = table.get(name)
             if value is None or isinstance(value, kind):
                 return value

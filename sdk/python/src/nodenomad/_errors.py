@@ -228,15 +228,15 @@ class AttemptError(Exception):
         self.retryable = report is None or report.retryable
 
     @classmethod
-    def closed(cls, gateway: str) -> "AttemptError":
+    def closed(cls, gateway: str) -> AttemptError:
         return cls(gateway, grpc.StatusCode.CANCELLED, "the connection is closed")
 
     @classmethod
-    def stalled(cls, gateway: str) -> "AttemptError":
+    def stalled(cls, gateway: str) -> AttemptError:
         return cls(gateway, grpc.StatusCode.DEADLINE_EXCEEDED, "the stream stalled")
 
     @classmethod
-    def from_grpc(cls, gateway: str, error: grpc.RpcError) -> "AttemptError":
+    def from_grpc(cls, gateway: str, error: grpc.RpcError) -> AttemptError:
         report = None
         # The type stubs describe the metadata as objects, but the library returns pairs.
         trailers: Sequence[tuple[str, str | bytes]] = error.trailing_metadata() or ()  # type: ignore[assignment]
@@ -248,7 +248,7 @@ class AttemptError(Exception):
                     report = None
         return cls(gateway, error.code(), error.details() or error.code().name, report)
 
-    def copy(self) -> "AttemptError":
+    def copy(self) -> AttemptError:
         gateway, _, text = str(self).partition(": ")
         return AttemptError(gateway, self.status, text, self.report)
 

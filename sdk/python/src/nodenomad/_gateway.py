@@ -47,8 +47,8 @@ class Gateway:
         breaker: Breaker,
         *,
         leaders: Leaders | None,
-        other_than: Callable[["Gateway"], "Gateway | None"],
-        withdraw: Callable[["Gateway"], object],
+        other_than: Callable[[Gateway], Gateway | None],
+        withdraw: Callable[[Gateway], object],
     ) -> None:
         credentials = None
         if context.encrypted:

@@ -106,7 +106,7 @@ class Graph:
         on_warning: OnWarning | None = None,
         strict: bool = False,
         timeout: float | None = None,
-    ) -> Generator[dict[str, Any], None, None]:
+    ) -> Generator[dict[str, Any]]:
         """Like `Client.query`, for the Cypher subset. `max_rows_read` limits the edges read."""
         return iterate(self._calls.query(cypher, parameters, at, max_rows_read, on_warning, strict, timeout))
 

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from ._errors import AlreadyRegisteredError, Error
 from ._methods import DEREGISTER, REGISTER
@@ -24,7 +24,6 @@ DEFAULT_TTL = 15.0
 _FAILURE_PAUSE = 0.2
 
 # The event through which the application learns of a loss.
-Event = TypeVar("Event", bound=threading.Event | asyncio.Event)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +41,10 @@ def is_old(sent_at: float, ttl: float) -> bool:
     return time.monotonic() - sent_at > ttl / 2
 
 
-class Keeper(Generic[Event]):
+class Keeper[Event: threading.Event | asyncio.Event]:
     """Renews one lease in the background until it is released or lost. Thread-safe."""
 
-    def __init__(self, leases: "Leases", terms: Terms, lost: Event) -> None:
+    def __init__(self, leases: Leases, terms: Terms, lost: Event) -> None:
         self._retrier = leases.retrier
         self._active = leases.active
         self._terms = terms
@@ -115,7 +114,9 @@ class Leases:
         for keeper in self.active.copy():
             keeper.end()
 
-    async def register(self, key: Data, value: Data, ttl: Ttl, timeout: float | None, lost: Event) -> Keeper[Event]:
+    async def register[Event: threading.Event | asyncio.Event](
+        self, key: Data, value: Data, ttl: Ttl, timeout: float | None, lost: Event
+    ) -> Keeper[Event]:
         retrier = self.retrier
         create = coordination_pb2.RegisterRequest(key=to_bytes(key), value=to_bytes(value), ttl_ms=ttl_ms(ttl))
         extend = coordination_pb2.RegisterRequest(key=create.key, value=create.value, ttl_ms=create.ttl_ms, renew=True)

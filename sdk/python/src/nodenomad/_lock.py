@@ -10,11 +10,11 @@ import socket
 import threading
 import time
 from dataclasses import dataclass
-from typing import Any, Generic
+from typing import Any
 
 from ._errors import ClosedError, Error, LeaseLostError
 from ._gateway import Gateway
-from ._lease import Event, Keeper, Lease, Leases, Terms, is_old
+from ._lease import Keeper, Lease, Leases, Terms, is_old
 from ._methods import ACQUIRE_LOCK, GET_LOCK, OBSERVE_LOCK, RELEASE_LOCK, RENEW_LOCK
 from ._operations import Data, Ttl, ValueIs, to_bytes, ttl_ms
 from ._proto import coordination_pb2 as pb
@@ -40,8 +40,8 @@ class Holder:
 
 
 @dataclass(frozen=True, slots=True)
-class Grant(Generic[Event]):
-    contender: "Contender"
+class Grant[Event: threading.Event | asyncio.Event]:
+    contender: Contender
     response: pb.LockResponse
     keeper: Keeper[Event]
 
@@ -70,12 +70,14 @@ class Contender:
         self._sent_at = 0.0
         self._gateway: Gateway | None = None
 
-    async def acquire(self, lost: Event) -> Grant[Event]:
+    async def acquire[Event: threading.Event | asyncio.Event](self, lost: Event) -> Grant[Event]:
         grant = await self.try_acquire(math.inf, lost)
         assert grant, "an unlimited wait ends only with the lock or an error"
         return grant
 
-    async def try_acquire(self, wait: float, lost: Event) -> Grant[Event] | None:
+    async def try_acquire[Event: threading.Event | asyncio.Event](
+        self, wait: float, lost: Event
+    ) -> Grant[Event] | None:
         """Leaves the queue unless it returns the lock."""
         if not wait >= 0:
             raise ValueError("the time to wait must not be negative")
@@ -85,7 +87,7 @@ class Contender:
             response = await self._retrier.runtime.shield(self._wait).run()
             if not response.held and (wait > 0 or self._attempts > 1):
                 await self._leave(self._timeout)
-        except (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+        except Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit:
             self._abandoned = True
             # A background task would not do, because the application may close the client next.
             await self._leave(LEAVE_TIMEOUT)

@@ -17,12 +17,13 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import grpc
+from google.protobuf.message import Message
 
 from ._errors import AttemptError
 from ._leaders import WANTS_HINTS, Leaders
 from ._methods import DELETE, GET, INCR, MULTIPLEX, PUT
 from ._proto import kv_pb2
-from ._runtime import Channel, Metadata, Method, Request, Response, Runtime, Signal
+from ._runtime import Channel, Metadata, Method, Runtime, Serializable, Signal
 
 # Higher than in the other SDKs: with fewer callers, a group costs a Python client more CPU time than it saves.
 ALONE_MAX = 16
@@ -80,7 +81,7 @@ class Multiplexer:
         # The calls that have no outcome, and whose callers have not given up.
         self._waiting: set[_Call] = set()
 
-    async def call(
+    async def call[Request: Serializable, Response: Message](
         self,
         method: Method[Request, Response],
         request: Request,

@@ -5,14 +5,14 @@ import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Self, TypeAlias, assert_never
+from typing import Self, assert_never
 
 from ._proto import kv_pb2
 
 # A key or a value. Text is encoded as UTF-8.
-Data: TypeAlias = bytes | str
+type Data = bytes | str
 # A time to live. A number is in seconds.
-Ttl: TypeAlias = timedelta | float
+type Ttl = timedelta | float
 
 
 class _NoPrefix(bytes):
@@ -81,8 +81,9 @@ class Incr:
     max: int | None = None
 
 
-Condition: TypeAlias = Exists | ValueIs | TsIs
-Operation: TypeAlias = Get | Put | Delete | Incr
+# These two are not `type` statements, so that callers can pass them to `isinstance`.
+Condition = Exists | ValueIs | TsIs
+Operation = Get | Put | Delete | Incr
 
 
 @dataclass(frozen=True, slots=True)

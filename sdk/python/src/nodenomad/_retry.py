@@ -12,9 +12,10 @@ import asyncio
 import time
 import zlib
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 import grpc
+from google.protobuf.message import Message
 
 from ._breaker import backoff
 from ._errors import AttemptError, ConflictError, Error, ResourceExhaustedError, UnknownOutcomeError
@@ -24,7 +25,7 @@ from ._leaders import WANTS_HINTS, routing_key
 from ._methods import GATEWAYS, SNAPSHOT
 from ._pool import Pool
 from ._proto import error_pb2, kv_pb2
-from ._runtime import Metadata, Method, Request, Response, Runtime, Serializable
+from ._runtime import Metadata, Method, Runtime, Serializable
 from ._write_ids import WriteIds
 
 # The longest deadline that a node accepts is 60 s, and gRPC rounds deadlines up.
@@ -39,10 +40,8 @@ class _HasWriteId(Serializable, Protocol):
     def id(self) -> kv_pb2.WriteId: ...
 
 
-T = TypeVar("T")
-Write = TypeVar("Write", bound=_HasWriteId)
 # Makes one attempt at a gateway, with a timeout in seconds.
-Send = Callable[[Gateway, float], Awaitable[T]]
+type Send[T] = Callable[[Gateway, float], Awaitable[T]]
 
 
 class Deadline:
@@ -67,7 +66,7 @@ class _Attempts:
 
     def __init__(
         self,
-        retrier: "Retrier",
+        retrier: Retrier,
         method: str,
         deadline: Deadline,
         *,
@@ -106,7 +105,7 @@ class _Attempts:
                 self._leaders.forget(self._key)
         return self._retrier.pool.acquire(self._deadline.at, self._gateway, prefer=prefer)
 
-    def send(
+    def send[Request: Serializable, Response: Message](
         self, gateway: Gateway, method: Method[Request, Response], request: Request, metadata: Metadata
     ) -> Awaitable[Response]:
         on_trailers = self._leaders.learn_from if self._leaders else None
@@ -120,7 +119,7 @@ class _Attempts:
             return self.make(gateway, lambda _, limit: alone(limit))
         return self.make(gateway, lambda g, limit: g.multiplexer.call(method, request, limit, alone))
 
-    async def repeat(self, attempt: Callable[[Gateway], Awaitable[T]]) -> T:
+    async def repeat[T](self, attempt: Callable[[Gateway], Awaitable[T]]) -> T:
         """Makes attempts that are always safe to repeat."""
         with self:
             while True:
@@ -130,7 +129,7 @@ class _Attempts:
                     if not error.retryable or not await self.back_off(error):
                         raise error.public() from None
 
-    async def make(self, gateway: Gateway, send: Send[T]) -> T:
+    async def make[T](self, gateway: Gateway, send: Send[T]) -> T:
         self._count += 1
         self._gateway = gateway
         began = time.monotonic()
@@ -199,12 +198,14 @@ class Retrier:
         await self.runtime.closed.wait(delay)
         return True
 
-    def read(self, method: Method[Request, Response], request: Request, deadline: Deadline) -> Awaitable[Response]:
+    def read[Request: Serializable, Response: Message](
+        self, method: Method[Request, Response], request: Request, deadline: Deadline
+    ) -> Awaitable[Response]:
         """Sends a request that is always safe to repeat."""
         attempts = _Attempts(self, method.name, deadline, request=request)
         return attempts.repeat(lambda gateway: attempts.send(gateway, method, request, gateway.metadata))
 
-    async def repeat(self, method: str, send: Send[T], deadline: Deadline, *, prefer: Gateway | None = None) -> T:
+    async def repeat[T](self, method: str, send: Send[T], deadline: Deadline, *, prefer: Gateway | None = None) -> T:
         attempts = _Attempts(self, method, deadline, prefer=prefer)
         return await attempts.repeat(lambda gateway: attempts.make(gateway, send))
 
@@ -217,7 +218,7 @@ class Retrier:
             self._ids.observe(response.at)
         return response
 
-    async def write(
+    async def write[Response: Message, Write: _HasWriteId](
         self,
         method: Method[Write, Response],
         request: Write,
@@ -254,7 +255,7 @@ class Retrier:
                 if not retry or not await attempts.back_off(failure):
                     raise public
 
-    async def write_without_id(
+    async def write_without_id[Request: Serializable, Response: Message](
         self, method: Method[Request, Response], request: Request, deadline: Deadline
     ) -> Response:
         """Repeats a write only after a node has reported that nothing changed."""
@@ -272,7 +273,7 @@ class Retrier:
                     if not error.retryable or not await attempts.back_off(error):
                         raise error.public() from None
 
-    async def write_idempotent(
+    async def write_idempotent[Request: Serializable, Response: Message](
         self, method: Method[Request, Response], request: Request, deadline: Deadline, *, prefer: Gateway | None = None
     ) -> Response:
         """Sends a write that is safe to repeat. The first attempt goes to `prefer`, if that gateway is ready."""
@@ -303,7 +304,7 @@ class Retrier:
         middle = len(encoded) // 2
         return len(zlib.compress(encoded[middle : middle + _GZIP_SAMPLE_BYTES], 1)) < 0.9 * _GZIP_SAMPLE_BYTES
 
-    async def _resolve(
+    async def _resolve[Response: Message, Write: _HasWriteId](
         self, attempts: _Attempts, gateway: Gateway, method: Method[Write, Response], request: Write
     ) -> Response:
         """Sends one write ID. Raises `AttemptError` only if that ID has not been applied and never will be."""

@@ -17,7 +17,7 @@ use `Runtime.spawn` (see `Pool._drain`).
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Generic, Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 import grpc
 from google.protobuf.message import Message
@@ -29,18 +29,14 @@ class Serializable(Protocol):
     def SerializeToString(self) -> bytes: ...  # noqa: N802
 
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-Request = TypeVar("Request", bound=Serializable)
-Response = TypeVar("Response", bound=Message)
-Metadata: TypeAlias = tuple[tuple[str, str], ...]
-Trailers: TypeAlias = Iterable[tuple[str, str | bytes]]
-ChannelOptions: TypeAlias = Sequence[tuple[str, int]]
+type Metadata = tuple[tuple[str, str], ...]
+type Trailers = Iterable[tuple[str, str | bytes]]
+type ChannelOptions = Sequence[tuple[str, int]]
 
 log = logging.getLogger("nodenomad")
 
 
-class Method(Generic[Request, Response]):
+class Method[Request: Serializable, Response: Message]:
     """An RPC of any service, such as `/nomad.v1.Kv/Get`. Hooks report the last part of its path."""
 
     def __init__(self, path: str, request: type[Request], response: type[Response]) -> None:
@@ -50,10 +46,10 @@ class Method(Generic[Request, Response]):
         self.parse: Callable[[bytes], Response] = response.FromString
 
 
-class Reader(Protocol[T_co]):
+class Reader[T](Protocol):
     """One server-streaming RPC. It reads only on demand, so HTTP/2 flow control holds back a fast node."""
 
-    async def read(self, timeout: float) -> T_co | None:
+    async def read(self, timeout: float) -> T | None:
         """Returns the next response, or `None` at the end. After an `AttemptError`, the caller must `cancel`."""
 
     def cancel(self) -> None:
@@ -63,7 +59,7 @@ class Reader(Protocol[T_co]):
 class Channel(Protocol):
     """A connection to one address. Every failure of an RPC is an `AttemptError`, also after `close`."""
 
-    async def call(
+    async def call[Request: Serializable, Response: Message](
         self,
         method: Method[Request, Response],
         request: Request,
@@ -73,7 +69,7 @@ class Channel(Protocol):
         on_trailers: Callable[[Trailers], None] | None = None,
     ) -> Response: ...
 
-    def stream(
+    def stream[Request: Serializable, Response: Message](
         self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
     ) -> Reader[Response]: ...
 
@@ -92,10 +88,10 @@ class Signal(Protocol):
         """Returns whether the flag was set in time."""
 
 
-class Shield(Protocol[T_co]):
+class Shield[T](Protocol):
     """Lets a function outlive the cancellation of its caller."""
 
-    def run(self) -> Awaitable[T_co]:
+    def run(self) -> Awaitable[T]:
         """Calls the function. If the previous caller was cancelled, returns the result of that call instead."""
 
     def abandon(self) -> None:
@@ -117,7 +113,7 @@ class Runtime(ABC):
     def signal(self) -> Signal: ...
 
     @abstractmethod
-    def shield(self, function: Callable[[], Awaitable[T]]) -> Shield[T]: ...
+    def shield[T](self, function: Callable[[], Awaitable[T]]) -> Shield[T]: ...
 
     @abstractmethod
     def spawn(self, name: str, function: Callable[[], Awaitable[None]]) -> None:

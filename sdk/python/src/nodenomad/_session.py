@@ -9,7 +9,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Generic, TypedDict, TypeVar
+from typing import TypedDict
 
 from ._breaker import Breaker
 from ._context import Context, ContextFile
@@ -19,8 +19,6 @@ from ._pool import Pool
 from ._retry import Deadline, Retrier
 from ._runtime import Runtime
 from ._write_ids import WriteIds
-
-R = TypeVar("R", bound=Runtime)
 
 
 class Options(TypedDict, total=False):
@@ -35,13 +33,13 @@ class Options(TypedDict, total=False):
 
 
 @dataclass(frozen=True)
-class _State(Generic[R]):
+class _State[R: Runtime]:
     runtime: R
     retrier: Retrier
     leases: Leases
 
 
-class Session(ABC, Generic[R]):
+class Session[R: Runtime](ABC):
     def __init__(
         self,
         context: Context | str | os.PathLike[str],

@@ -2,28 +2,27 @@
 
 import time
 from collections.abc import Callable, Iterable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import grpc
+from google.protobuf.message import Message
 
 from ._errors import AttemptError, ClosedError
 from ._gateway import Gateway
 from ._retry import Retrier
-from ._runtime import Method, Reader, Request, Response
-
-T_co = TypeVar("T_co", covariant=True)
+from ._runtime import Method, Reader, Serializable
 
 
-class Cursor(Protocol[T_co]):
+class Cursor[T](Protocol):
     """The items of a stream. `_threads.iterate` makes an iterator of it, and `aio.Stream` an asynchronous one."""
 
-    async def next_page(self) -> Iterable[T_co] | None:
+    async def next_page(self) -> Iterable[T] | None:
         """Returns more items, or `None` at the end. To lose none, it must not await between a response and a return."""
 
     def close(self) -> None: ...
 
 
-class _Connection(Generic[Response]):
+class _Connection[Response: Message]:
     def __init__(self, gateway: Gateway, reader: Reader[Response]) -> None:
         self.gateway = gateway
         self.reader = reader
@@ -34,7 +33,7 @@ class _Connection(Generic[Response]):
         self.gateway.liveness.untrack(self)
 
 
-class Stream(Generic[Request, Response]):
+class Stream[Request: Serializable, Response: Message]:
     """A stream for one reader. Any thread can close it.
 
     `request` must return the request that continues after the last response that `receive` has returned. `heartbeat` is

@@ -6,18 +6,17 @@ import sys
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import grpc
+from google.protobuf.message import Message
 
 from ._errors import AttemptError
-from ._runtime import ChannelOptions, Metadata, Method, Request, Response, Runtime, Trailers, supervise, target
+from ._runtime import ChannelOptions, Metadata, Method, Runtime, Serializable, Trailers, supervise, target
 from ._stream import Cursor
 
-T = TypeVar("T")
 
-
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine of the shared logic in the calling thread."""
     try:
         coroutine.send(None)
@@ -28,7 +27,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("shared code must wait only through its runtime")
 
 
-def iterate(cursor: Cursor[T]) -> Generator[T, None, None]:
+def iterate[T](cursor: Cursor[T]) -> Generator[T]:
     try:
         while (page := run(cursor.next_page())) is not None:
             yield from page
@@ -36,7 +35,7 @@ def iterate(cursor: Cursor[T]) -> Generator[T, None, None]:
         cursor.close()
 
 
-class Stream(Generic[T]):
+class Stream[T]:
     """An endless iterator for one thread at a time. Any thread can call `close`, which ends the iteration.
 
     After `UnavailableError`, iterating again reconnects.
@@ -71,7 +70,7 @@ class Stream(Generic[T]):
         self.close()
 
 
-class _Reader(Generic[T]):
+class _Reader[T]:
     """A gRPC deadline covers a whole stream, and the library's iterator has no timeout, so a thread reads it.
 
     Each queue holds at most one item, and `cancel` adds one more.
@@ -123,7 +122,7 @@ class _Channel:
         self._stubs: dict[object, Any] = {}
         self._closed = False
 
-    async def call(
+    async def call[Request: Serializable, Response: Message](
         self,
         method: Method[Request, Response],
         request: Request,
@@ -138,7 +137,7 @@ class _Channel:
             on_trailers(rpc.trailing_metadata() or ())
         return response
 
-    def stream(
+    def stream[Request: Serializable, Response: Message](
         self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
     ) -> _Reader[Response]:
         return _Reader(self._address, self._invoke(self._channel.unary_stream, method, request, timeout, metadata))
@@ -187,7 +186,7 @@ class _Signal:
         return self._event.wait(timeout)
 
 
-class _Shield(Generic[T]):
+class _Shield[T]:
     """A thread cannot be cancelled, so the function runs in its caller."""
 
     def __init__(self, function: Callable[[], Awaitable[T]]) -> None:
@@ -213,7 +212,7 @@ class ThreadRuntime(Runtime):
     def signal(self) -> _Signal:
         return _Signal()
 
-    def shield(self, function: Callable[[], Awaitable[T]]) -> _Shield[T]:
+    def shield[T](self, function: Callable[[], Awaitable[T]]) -> _Shield[T]:
         return _Shield(function)
 
     def spawn(self, name: str, function: Callable[[], Awaitable[None]]) -> None:

@@ -127,7 +127,7 @@ class TransactionRun:
             raise ValueError("a transaction can advance only one batch")
         self._cursor = batch.cursor
 
-    async def commit(self) -> "TransactionRun | None":
+    async def commit(self) -> TransactionRun | None:
         """Commits the writes. After a conflict, returns the next run if there is time for one."""
         if self._must_restart:
             return self._next_run(self._restarts + 1)
@@ -143,7 +143,7 @@ class TransactionRun:
         self.committed_at = await self._turn.commit(request)
         return self._next_run(self._restarts) if self.committed_at is None else None
 
-    def _next_run(self, restarts: int) -> "TransactionRun":
+    def _next_run(self, restarts: int) -> TransactionRun:
         following = TransactionRun(self._turn)
         following._restarts = restarts
         following._named = dict.fromkeys(itertools.islice(self._named, _NAMED_MAX if restarts else 0))

@@ -24,29 +24,29 @@ Besides the errors that every call can have (error.proto), these occur:
 | `too_old` | The history no longer reaches back to `at`. Start again at the first page. |
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import nodenomad._proto.kv_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from nodenomad._proto import kv_pb2 as _kv_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _CollectionType:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _CollectionTypeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_CollectionType.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _CollectionTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CollectionType.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     COLLECTION_TYPE_UNSPECIFIED: _CollectionType.ValueType  # 0
     """Refused."""
     COLLECTION_TYPE_SET: _CollectionType.ValueType  # 1
@@ -67,14 +67,14 @@ COLLECTION_TYPE_MAP: CollectionType.ValueType  # 2
 """Fields with values. An element has a `name` and a `value`."""
 COLLECTION_TYPE_LIST: CollectionType.ValueType  # 3
 """Items in order. An element has a `value`."""
-global___CollectionType = CollectionType
+Global___CollectionType: _TypeAlias = CollectionType  # noqa: Y015
 
 class _CollectionOperation:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _CollectionOperationEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_CollectionOperation.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _CollectionOperationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CollectionOperation.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     COLLECTION_OPERATION_UNSPECIFIED: _CollectionOperation.ValueType  # 0
     """Refused."""
     COLLECTION_OPERATION_SET_ADD: _CollectionOperation.ValueType  # 1
@@ -139,61 +139,65 @@ COLLECTION_OPERATION_LIST_PUSH_FRONT: CollectionOperation.ValueType  # 9
 """Adds each `value` to the front of a list, one after the other, so that the last becomes the first item. Result: the
 length of the list.
 """
-global___CollectionOperation = CollectionOperation
+Global___CollectionOperation: _TypeAlias = CollectionOperation  # noqa: Y015
 
-@typing.final
-class CollectionElement(google.protobuf.message.Message):
+@_typing.final
+class CollectionElement(_message.Message):
     """One member, field or item. Both parts are arbitrary bytes, and can be empty. A part that the type or the operation does
     not use must be empty.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
     """The member of a set, or the field of a map."""
-    value: builtins.bytes
+    value: _builtins.bytes
     """The value of a map's field, or the item of a list."""
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        value: builtins.bytes = ...,
+        name: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CollectionElement = CollectionElement
+Global___CollectionElement: _TypeAlias = CollectionElement  # noqa: Y015
 
-@typing.final
-class CollectionUpdateRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CollectionUpdateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    OPERATION_FIELD_NUMBER: builtins.int
-    ELEMENTS_FIELD_NUMBER: builtins.int
-    BY_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    SEEN_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    operation: global___CollectionOperation.ValueType
-    by: builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    ELEMENTS_FIELD_NUMBER: _builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    SEEN_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    operation: Global___CollectionOperation.ValueType
+    by: _builtins.int
     """For `MAP_INCR`: the amount to add, which may be negative. Otherwise it must be 0."""
-    ttl_ms: builtins.int
+    ttl_ms: _builtins.int
     """The time to live in milliseconds, if this update creates the collection. An existing collection keeps its expiry
     time. 0 means the TTL of the key's class, or none.
     """
-    seen: builtins.int
+    seen: _builtins.int
     """Only with `writes=available`: the `at` of the read on which this update is based. Changes after that read then count
     as concurrent. 0 means what the node's replica holds.
     """
-    @property
-    def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CollectionElement]:
+    @_builtins.property
+    def elements(self) -> _containers.RepeatedCompositeFieldContainer[Global___CollectionElement]:
         """1 to 1,000 elements. With `writes=available`, they can have at most 1 MiB together."""
 
-    @property
-    def id(self) -> nodenomad._proto.kv_pb2.WriteId:
+    @_builtins.property
+    def id(self) -> _kv_pb2.WriteId:
         """Without an ID, a retry can apply the update twice. It can come from the same sequence as the IDs for `Kv`. A retry
         at any node gets the first response for 5 minutes after `first_seen`; later, its outcome can be unknown. The node
         retries conflicts itself. An ID that is reused for another update fails with the code `idempotency_mismatch`.
@@ -205,47 +209,54 @@ class CollectionUpdateRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        operation: global___CollectionOperation.ValueType = ...,
-        elements: collections.abc.Iterable[global___CollectionElement] | None = ...,
-        by: builtins.int = ...,
-        ttl_ms: builtins.int = ...,
-        seen: builtins.int = ...,
-        id: nodenomad._proto.kv_pb2.WriteId | None = ...,
+        key: _builtins.bytes = ...,
+        operation: Global___CollectionOperation.ValueType = ...,
+        elements: _abc.Iterable[Global___CollectionElement] | None = ...,
+        by: _builtins.int = ...,
+        ttl_ms: _builtins.int = ...,
+        seen: _builtins.int = ...,
+        id: _kv_pb2.WriteId | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["by", b"by", "elements", b"elements", "id", b"id", "key", b"key", "operation", b"operation", "seen", b"seen", "ttl_ms", b"ttl_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "elements", b"elements", "id", b"id", "key", b"key", "operation", b"operation", "seen", b"seen", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CollectionUpdateRequest = CollectionUpdateRequest
+Global___CollectionUpdateRequest: _TypeAlias = CollectionUpdateRequest  # noqa: Y015
 
-@typing.final
-class CollectionUpdateResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CollectionUpdateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULT_FIELD_NUMBER: builtins.int
-    TS_FIELD_NUMBER: builtins.int
-    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
-    result: builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    TS_FIELD_NUMBER: _builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: _builtins.int
+    result: _builtins.int
     """The number that `CollectionOperation` describes."""
-    ts: builtins.int
+    ts: _builtins.int
     """The timestamp of the write."""
-    accepted_copies: builtins.int
+    accepted_copies: _builtins.int
     """Not 0 if the key's class has `writes=available` and the update is not committed yet: the number of nodes that store
     it, 1 or 2. `result` is then unknown, and `ts` is 0. This is a success, also with an `id`; do not repeat the update.
     """
     def __init__(
         self,
         *,
-        result: builtins.int = ...,
-        ts: builtins.int = ...,
-        accepted_copies: builtins.int = ...,
+        result: _builtins.int = ...,
+        ts: _builtins.int = ...,
+        accepted_copies: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "result", b"result", "ts", b"ts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_copies", b"accepted_copies", "result", b"result", "ts", b"ts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CollectionUpdateResponse = CollectionUpdateResponse
+Global___CollectionUpdateResponse: _TypeAlias = CollectionUpdateResponse  # noqa: Y015
 
-@typing.final
-class CollectionReadRequest(google.protobuf.message.Message):
+@_typing.final
+class CollectionReadRequest(_message.Message):
     """To read a whole collection, send the first request without `cursor` and `at`. While the response has a `next_cursor`,
     repeat the request with that `cursor`, and with the response's `at` unless the read is `local`. All pages then come
     from one snapshot.
@@ -254,85 +265,93 @@ class CollectionReadRequest(google.protobuf.message.Message):
     that exists throughout exactly once, but the positions of a list can shift between pages.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    TYPE_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    LOCAL_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    type: global___CollectionType.ValueType
+    KEY_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    LOCAL_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    type: Global___CollectionType.ValueType
     """The type that the key must have, if it exists."""
-    name: builtins.bytes
+    name: _builtins.bytes
     """If present, reads only this member of a set or field of a map, so that the response has one element or none. It
     cannot be combined with a list, `cursor` or `limit`.
     """
-    cursor: builtins.int
+    cursor: _builtins.int
     """Where the page starts. 0 is the beginning. For a list, it is a position, counted from 0. For a set or map, it is a
     `next_cursor`.
     """
-    limit: builtins.int
+    limit: _builtins.int
     """The maximum number of elements. 0 or more than 1,000 means 1,000. A page also ends with the element at which it
     reaches 1 MiB. In rare cases, a page of a set or map has a few more elements, because they share a cursor.
     """
-    at: builtins.int
+    at: _builtins.int
     """Reads the state at this timestamp. 0 means the latest state, and the read is then linearizable."""
-    local: builtins.bool
+    local: _builtins.bool
     """Reads one node's replica, with the updates that this node has accepted but not delivered. Such a read needs no quorum
     and has no consistency guarantee. It cannot be combined with `at`, and fails for very large collections.
     """
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        type: global___CollectionType.ValueType = ...,
-        name: builtins.bytes | None = ...,
-        cursor: builtins.int = ...,
-        limit: builtins.int = ...,
-        at: builtins.int = ...,
-        local: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        type: Global___CollectionType.ValueType = ...,
+        name: _builtins.bytes | None = ...,
+        cursor: _builtins.int = ...,
+        limit: _builtins.int = ...,
+        at: _builtins.int = ...,
+        local: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_name", b"_name", "name", b"name"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_name", b"_name", "at", b"at", "cursor", b"cursor", "key", b"key", "limit", b"limit", "local", b"local", "name", b"name", "type", b"type"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_name", b"_name"]) -> typing.Literal["name"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "name", b"name"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "at", b"at", "cursor", b"cursor", "key", b"key", "limit", b"limit", "local", b"local", "name", b"name", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
+    _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__name) -> _WhichOneofReturnType__name | None: ...
 
-global___CollectionReadRequest = CollectionReadRequest
+Global___CollectionReadRequest: _TypeAlias = CollectionReadRequest  # noqa: Y015
 
-@typing.final
-class CollectionReadResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CollectionReadResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ELEMENTS_FIELD_NUMBER: builtins.int
-    LENGTH_FIELD_NUMBER: builtins.int
-    NEXT_CURSOR_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    PENDING_WRITES_FIELD_NUMBER: builtins.int
-    length: builtins.int
+    ELEMENTS_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    NEXT_CURSOR_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    PENDING_WRITES_FIELD_NUMBER: _builtins.int
+    length: _builtins.int
     """The number of elements in the whole collection. 0 if the key does not exist."""
-    next_cursor: builtins.int
+    next_cursor: _builtins.int
     """The `cursor` of the next page, or 0 if no element follows."""
-    at: builtins.int
+    at: _builtins.int
     """The read saw everything that was committed until this timestamp. Pass it as `at` for the next page, or as `seen` for
     an update that depends on this read.
     """
-    pending_writes: builtins.int
+    pending_writes: _builtins.int
     """For a `local` read: the number of undelivered updates that it includes."""
-    @property
-    def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CollectionElement]:
+    @_builtins.property
+    def elements(self) -> _containers.RepeatedCompositeFieldContainer[Global___CollectionElement]:
         """The items of a list are in order. The order of a set or map is unspecified."""
 
     def __init__(
         self,
         *,
-        elements: collections.abc.Iterable[global___CollectionElement] | None = ...,
-        length: builtins.int = ...,
-        next_cursor: builtins.int = ...,
-        at: builtins.int = ...,
-        pending_writes: builtins.int = ...,
+        elements: _abc.Iterable[Global___CollectionElement] | None = ...,
+        length: _builtins.int = ...,
+        next_cursor: _builtins.int = ...,
+        at: _builtins.int = ...,
+        pending_writes: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "elements", b"elements", "length", b"length", "next_cursor", b"next_cursor", "pending_writes", b"pending_writes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "elements", b"elements", "length", b"length", "next_cursor", b"next_cursor", "pending_writes", b"pending_writes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CollectionReadResponse = CollectionReadResponse
+Global___CollectionReadResponse: _TypeAlias = CollectionReadResponse  # noqa: Y015

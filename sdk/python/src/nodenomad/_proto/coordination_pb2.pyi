@@ -28,241 +28,289 @@ Errors that a retry cannot fix:
 | `invalid` with the reason `class_conflict` | the key's class has `storage=memory` or `writes=available` |
 """
 
-import builtins
-import google.protobuf.descriptor
-import google.protobuf.message
-import typing
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class AcquireLockRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    WAIT_MS_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
+@_typing.final
+class AcquireLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
     """1 to 3944 bytes, without a zero byte. The lock is the key `/locks/NAME`, which `nomad lock NAME` uses too."""
-    holder: builtins.str
+    holder: _builtins.str
     """Identifies this acquisition: 1 to 128 printable ASCII characters. Other contenders see it, so include a description
     of the process. Include at least 64 random bits too, and choose a new ID for every acquisition, because a delayed
     request would otherwise act on a later one.
     """
-    ttl_ms: builtins.int
+    ttl_ms: _builtins.int
     """How long the lock, or the place in the queue, outlives the last call: from 1000 ms to ten years. Below 5000 ms, it
     can run out while a shard elects a leader. `nomad lock` uses 15000 ms.
     """
-    wait_ms: builtins.int
+    wait_ms: _builtins.int
     """How long this call may wait: the time that the application is still willing to wait, or any large number. The node
     waits for at most a third of the TTL, and half of the call's deadline. A deadline of two thirds of the TTL therefore
     fits. 0 tries once: it takes the lock only if it is free and nobody is ahead, and does not join the queue.
     """
-    value: builtins.bytes
+    value: _builtins.bytes
     """What observers see once this contender holds the lock; at most 16 KiB. Send the same value in every repetition."""
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        holder: builtins.str = ...,
-        ttl_ms: builtins.int = ...,
-        wait_ms: builtins.int = ...,
-        value: builtins.bytes = ...,
+        name: _builtins.bytes = ...,
+        holder: _builtins.str = ...,
+        ttl_ms: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+        value: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["holder", b"holder", "name", b"name", "ttl_ms", b"ttl_ms", "value", b"value", "wait_ms", b"wait_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "name", b"name", "ttl_ms", b"ttl_ms", "value", b"value", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AcquireLockRequest = AcquireLockRequest
+Global___AcquireLockRequest: _TypeAlias = AcquireLockRequest  # noqa: Y015
 
-@typing.final
-class RenewLockRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RenewLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
-    holder: builtins.str
-    ttl_ms: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    holder: _builtins.str
+    ttl_ms: _builtins.int
     """The same as in `AcquireLockRequest`."""
-    value: builtins.bytes
+    value: _builtins.bytes
     """If present, replaces the published value. Leave it out of periodic renewals, which could otherwise undo a later value."""
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        holder: builtins.str = ...,
-        ttl_ms: builtins.int = ...,
-        value: builtins.bytes | None = ...,
+        name: _builtins.bytes = ...,
+        holder: _builtins.str = ...,
+        ttl_ms: _builtins.int = ...,
+        value: _builtins.bytes | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_value", b"_value", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_value", b"_value", "holder", b"holder", "name", b"name", "ttl_ms", b"ttl_ms", "value", b"value"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_value", b"_value"]) -> typing.Literal["value"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "holder", b"holder", "name", b"name", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
+    _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
 
-global___RenewLockRequest = RenewLockRequest
+Global___RenewLockRequest: _TypeAlias = RenewLockRequest  # noqa: Y015
 
-@typing.final
-class ReleaseLockRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleaseLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
-    holder: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    holder: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        holder: builtins.str = ...,
+        name: _builtins.bytes = ...,
+        holder: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["holder", b"holder", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleaseLockRequest = ReleaseLockRequest
+Global___ReleaseLockRequest: _TypeAlias = ReleaseLockRequest  # noqa: Y015
 
-@typing.final
-class ReleaseLockResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleaseLockResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleaseLockResponse = ReleaseLockResponse
+Global___ReleaseLockResponse: _TypeAlias = ReleaseLockResponse  # noqa: Y015
 
-@typing.final
-class GetLockRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
+        name: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetLockRequest = GetLockRequest
+Global___GetLockRequest: _TypeAlias = GetLockRequest  # noqa: Y015
 
-@typing.final
-class LockResponse(google.protobuf.message.Message):
+@_typing.final
+class LockResponse(_message.Message):
     """The state of a lock. Without `held`, only `holder` can be set."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HELD_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    FENCE_KEY_FIELD_NUMBER: builtins.int
-    FENCE_VALUE_FIELD_NUMBER: builtins.int
-    held: builtins.bool
+    HELD_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    FENCE_KEY_FIELD_NUMBER: _builtins.int
+    FENCE_VALUE_FIELD_NUMBER: _builtins.int
+    held: _builtins.bool
     """For `AcquireLock` and `RenewLock`: the caller holds the lock, for at least the TTL from when it sent the request. For
     `GetLock` and `ObserveLock`: any contender holds it.
     """
-    holder: builtins.str
+    holder: _builtins.str
     """The holder's ID. Without `held`, it names the other holder that the call has last seen, or is empty."""
-    token: builtins.int
+    token: _builtins.int
     """The fencing token, a timestamp. It is higher than the token of every earlier acquisition, and stays the same across
     renewals. It is 0 for a holder that does not use the queue.
     """
-    value: builtins.bytes
+    value: _builtins.bytes
     """The value that the holder has published."""
-    fence_key: builtins.bytes
+    fence_key: _builtins.bytes
     """The token as a condition: `fence_key` has the value `fence_value` while this acquisition lasts, and never again. In a
     conditional `Kv.Txn`, add a `TxnCondition` with this key and value. In an optimistic one, read the key at `at`, give up
     unless it has this value, and add the key to `reads`; a renewal then causes a conflict, which a retry resolves.
     """
-    fence_value: builtins.bytes
+    fence_value: _builtins.bytes
     def __init__(
         self,
         *,
-        held: builtins.bool = ...,
-        holder: builtins.str = ...,
-        token: builtins.int = ...,
-        value: builtins.bytes = ...,
-        fence_key: builtins.bytes = ...,
-        fence_value: builtins.bytes = ...,
+        held: _builtins.bool = ...,
+        holder: _builtins.str = ...,
+        token: _builtins.int = ...,
+        value: _builtins.bytes = ...,
+        fence_key: _builtins.bytes = ...,
+        fence_value: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["fence_key", b"fence_key", "fence_value", b"fence_value", "held", b"held", "holder", b"holder", "token", b"token", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence_key", b"fence_key", "fence_value", b"fence_value", "held", b"held", "holder", b"holder", "token", b"token", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LockResponse = LockResponse
+Global___LockResponse: _TypeAlias = LockResponse  # noqa: Y015
 
-@typing.final
-class RegisterRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RegisterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    RENEW_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    RENEW_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
     """An ordinary key."""
-    value: builtins.bytes
+    value: _builtins.bytes
     """The key's value, which also identifies its owner: processes that use the same key and value share the registration.
     The whole request can have at most 1 MiB.
     """
-    ttl_ms: builtins.int
+    ttl_ms: _builtins.int
     """How long the key outlives the last call: from 1000 ms to ten years."""
-    renew: builtins.bool
+    renew: _builtins.bool
     """Set it in every call after the first that succeeded. A key that has disappeared is then reported, not created again."""
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        value: builtins.bytes = ...,
-        ttl_ms: builtins.int = ...,
-        renew: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        ttl_ms: _builtins.int = ...,
+        renew: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "renew", b"renew", "ttl_ms", b"ttl_ms", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "renew", b"renew", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RegisterRequest = RegisterRequest
+Global___RegisterRequest: _TypeAlias = RegisterRequest  # noqa: Y015
 
-@typing.final
-class RegisterResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RegisterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REGISTERED_FIELD_NUMBER: builtins.int
-    registered: builtins.bool
+    REGISTERED_FIELD_NUMBER: _builtins.int
+    registered: _builtins.bool
     """The key has the value, for at least the TTL from when the client sent the request. False if the key has another
     value, or with `renew`, if it does not exist. Nothing was changed then.
     """
     def __init__(
         self,
         *,
-        registered: builtins.bool = ...,
+        registered: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["registered", b"registered"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["registered", b"registered"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RegisterResponse = RegisterResponse
+Global___RegisterResponse: _TypeAlias = RegisterResponse  # noqa: Y015
 
-@typing.final
-class DeregisterRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeregisterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    value: builtins.bytes
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    value: _builtins.bytes
     """The registered value."""
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        value: builtins.bytes = ...,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeregisterRequest = DeregisterRequest
+Global___DeregisterRequest: _TypeAlias = DeregisterRequest  # noqa: Y015
 
-@typing.final
-class DeregisterResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeregisterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeregisterResponse = DeregisterResponse
+Global___DeregisterResponse: _TypeAlias = DeregisterResponse  # noqa: Y015

@@ -3,28 +3,28 @@
 isort:skip_file
 The error object of the gRPC API."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
 if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+    from typing import TypeAlias as _TypeAlias
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _Outcome:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _OutcomeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     OUTCOME_UNSPECIFIED: _Outcome.ValueType  # 0
     """Not set. Treat it as `OUTCOME_UNKNOWN`."""
     OUTCOME_NOTHING_CHANGED: _Outcome.ValueType  # 1
@@ -41,10 +41,10 @@ OUTCOME_NOTHING_CHANGED: Outcome.ValueType  # 1
 """Nothing was changed, and nothing will be."""
 OUTCOME_UNKNOWN: Outcome.ValueType  # 2
 """The write may have been applied, or may still be applied."""
-global___Outcome = Outcome
+Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
-@typing.final
-class Error(google.protobuf.message.Message):
+@_typing.final
+class Error(_message.Message):
     """Why a call failed. Every error that a node reports carries this message in the trailer `nomad-error-bin`, and among
     the details of `google.rpc.Status`. A status without it comes from a proxy or from the client's own library, and says
     nothing about whether a write was applied.
@@ -62,90 +62,94 @@ class Error(google.protobuf.message.Message):
     other rule. Both set `schema` and `field`, and neither is `retryable`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CODE_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    BECAUSE_FIELD_NUMBER: builtins.int
-    HINT_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    CONCLUSIVE_FIELD_NUMBER: builtins.int
-    RETRYABLE_FIELD_NUMBER: builtins.int
-    RETRY_AFTER_MS_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    TRANSACTION_FIELD_NUMBER: builtins.int
-    SEEN_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    SCHEMA_FIELD_NUMBER: builtins.int
-    FIELD_FIELD_NUMBER: builtins.int
-    OPERATION_FIELD_NUMBER: builtins.int
-    TICKET_FIELD_NUMBER: builtins.int
-    code: builtins.str
+    CODE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    BECAUSE_FIELD_NUMBER: _builtins.int
+    HINT_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    CONCLUSIVE_FIELD_NUMBER: _builtins.int
+    RETRYABLE_FIELD_NUMBER: _builtins.int
+    RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
+    SEEN_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    FIELD_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
     """A stable name for the kind of error, such as `conflict`. docs/http.md lists all codes."""
-    error: builtins.str
+    error: _builtins.str
     """What failed."""
-    hint: builtins.str
+    hint: _builtins.str
     """A command or action that may fix the problem. REST calls this field `try`."""
-    outcome: global___Outcome.ValueType
+    outcome: Global___Outcome.ValueType
     """What this attempt did."""
-    request_id: builtins.str
+    request_id: _builtins.str
     """The ID under which the node logs this request."""
-    conclusive: builtins.bool
+    conclusive: _builtins.bool
     """No attempt with this request's `WriteId` has been applied, and none will be. Without this flag, `outcome` says
     nothing about earlier attempts.
     """
-    retryable: builtins.bool
+    retryable: _builtins.bool
     """The same request may succeed later or at another node. If it is false although the outcome is unknown, no retry can
     determine the outcome.
     """
-    retry_after_ms: builtins.int
+    retry_after_ms: _builtins.int
     """How long to wait before a retry, in milliseconds. 0 if the node has no advice."""
-    key: builtins.bytes
+    key: _builtins.bytes
     """For `conflict`, `bound_exceeded`, `not_a_number` and `overflow`: the key, if it is known."""
-    transaction: builtins.str
+    transaction: _builtins.str
     """For the unknown outcome of a transaction: its name, which `nomad txn outcome` accepts."""
-    seen: builtins.int
+    seen: _builtins.int
     """The highest timestamp that the node has seen. See `WriteId.first_seen`."""
-    reason: builtins.str
+    reason: _builtins.str
     """A stable name for the cause, such as `duplicate_value`, or empty. docs/errors.md lists all reasons."""
-    schema: builtins.str
+    schema: _builtins.str
     """For `schema_violation` and `duplicate_value`: the name of the schema."""
-    field: builtins.str
+    field: _builtins.str
     """For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole."""
-    operation: builtins.int
+    operation: _builtins.int
     """If `Kv.Batch` has refused one operation before it wrote any: the index of that operation, from 0."""
-    ticket: builtins.bytes
+    ticket: _builtins.bytes
     """For the `conflict` of an optimistic transaction: pass it to `Snapshot` and `Txn` in the next run, without a backoff.
     Empty if that run cannot have a turn.
     """
-    @property
-    def because(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def because(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The causes, outermost first."""
 
     def __init__(
         self,
         *,
-        code: builtins.str = ...,
-        error: builtins.str = ...,
-        because: collections.abc.Iterable[builtins.str] | None = ...,
-        hint: builtins.str = ...,
-        outcome: global___Outcome.ValueType = ...,
-        request_id: builtins.str = ...,
-        conclusive: builtins.bool = ...,
-        retryable: builtins.bool = ...,
-        retry_after_ms: builtins.int = ...,
-        key: builtins.bytes = ...,
-        transaction: builtins.str = ...,
-        seen: builtins.int = ...,
-        reason: builtins.str = ...,
-        schema: builtins.str = ...,
-        field: builtins.str = ...,
-        operation: builtins.int | None = ...,
-        ticket: builtins.bytes = ...,
+        code: _builtins.str = ...,
+        error: _builtins.str = ...,
+        because: _abc.Iterable[_builtins.str] | None = ...,
+        hint: _builtins.str = ...,
+        outcome: Global___Outcome.ValueType = ...,
+        request_id: _builtins.str = ...,
+        conclusive: _builtins.bool = ...,
+        retryable: _builtins.bool = ...,
+        retry_after_ms: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        transaction: _builtins.str = ...,
+        seen: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        schema: _builtins.str = ...,
+        field: _builtins.str = ...,
+        operation: _builtins.int | None = ...,
+        ticket: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_operation", b"_operation", "operation", b"operation"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_operation", b"_operation", "because", b"because", "code", b"code", "conclusive", b"conclusive", "error", b"error", "field", b"field", "hint", b"hint", "key", b"key", "operation", b"operation", "outcome", b"outcome", "reason", b"reason", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "schema", b"schema", "seen", b"seen", "ticket", b"ticket", "transaction", b"transaction"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_operation", b"_operation"]) -> typing.Literal["operation"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_operation", b"_operation", "operation", b"operation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_operation", b"_operation", "because", b"because", "code", b"code", "conclusive", b"conclusive", "error", b"error", "field", b"field", "hint", b"hint", "key", b"key", "operation", b"operation", "outcome", b"outcome", "reason", b"reason", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "schema", b"schema", "seen", b"seen", "ticket", b"ticket", "transaction", b"transaction"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__operation: _TypeAlias = _typing.Literal["operation"]  # noqa: Y015
+    _WhichOneofArgType__operation: _TypeAlias = _typing.Literal["_operation", b"_operation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__operation) -> _WhichOneofReturnType__operation | None: ...
 
-global___Error = Error
+Global___Error: _TypeAlias = Error  # noqa: Y015

@@ -31,29 +31,29 @@ a node that lists its *feature* in `GatewaysResponse.features`. An unknown metho
 `no_endpoint`, and changes nothing.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import nodenomad._proto.error_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from nodenomad._proto import error_pb2 as _error_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _Consistency:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ConsistencyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     CONSISTENCY_UNSPECIFIED: _Consistency.ValueType  # 0
     """Stale if the key's data class has `reads=stale`, and otherwise linearizable."""
     CONSISTENCY_STALE: _Consistency.ValueType  # 1
@@ -70,14 +70,14 @@ CONSISTENCY_STALE: Consistency.ValueType  # 1
 """The read sees the state of any replica, which may be out of date. It needs no quorum."""
 CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 2
 """The read sees every write that was acknowledged before it began."""
-global___Consistency = Consistency
+Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
 class _BatchState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _BatchStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_BatchState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _BatchStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BatchState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     BATCH_STATE_UNKNOWN: _BatchState.ValueType  # 0
     """The operation may have been applied, or may still be applied."""
     BATCH_STATE_COMMITTED: _BatchState.ValueType  # 1
@@ -98,14 +98,14 @@ BATCH_STATE_ACCEPTED: BatchState.ValueType  # 2
 """The operation is durable, but not committed yet. Do not repeat it."""
 BATCH_STATE_NOT_WRITTEN: BatchState.ValueType  # 3
 """The operation was not applied, and never will be."""
-global___BatchState = BatchState
+Global___BatchState: _TypeAlias = BatchState  # noqa: Y015
 
 class _ChangeKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ChangeKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ChangeKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ChangeKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChangeKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     CHANGE_KIND_UNSPECIFIED: _ChangeKind.ValueType  # 0
     CHANGE_KIND_PUT: _ChangeKind.ValueType  # 1
     CHANGE_KIND_DELETED: _ChangeKind.ValueType  # 2
@@ -121,10 +121,10 @@ CHANGE_KIND_DELETED: ChangeKind.ValueType  # 2
 CHANGE_KIND_EXPIRED: ChangeKind.ValueType  # 3
 CHANGE_KIND_COLLECTION: ChangeKind.ValueType  # 4
 """The key holds a Redis collection that has changed."""
-global___ChangeKind = ChangeKind
+Global___ChangeKind: _TypeAlias = ChangeKind  # noqa: Y015
 
-@typing.final
-class WriteId(google.protobuf.message.Message):
+@_typing.final
+class WriteId(_message.Message):
     """Identifies a write, so that a client can retry it at any node and the cluster applies it at most once. The ID is
     private to the authenticated user, so keep the credential of a write until its outcome is known.
 
@@ -138,456 +138,509 @@ class WriteId(google.protobuf.message.Message):
     retry finds the outcome only if the shard's current leader has executed the write.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLIENT_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    LOWEST_AWAITED_FIELD_NUMBER: builtins.int
-    FIRST_SEEN_FIELD_NUMBER: builtins.int
-    RETRY_FIELD_NUMBER: builtins.int
-    client: builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    LOWEST_AWAITED_FIELD_NUMBER: _builtins.int
+    FIRST_SEEN_FIELD_NUMBER: _builtins.int
+    RETRY_FIELD_NUMBER: _builtins.int
+    client: _builtins.int
     """A random number that the client chooses once. It must not be 0."""
-    sequence: builtins.int
+    sequence: _builtins.int
     """Starts at 1, and increases by one for each new write."""
-    lowest_awaited: builtins.int
+    lowest_awaited: _builtins.int
     """The lowest sequence number, including this one, for which the client still awaits an outcome. It must be less than
     4096 below `sequence`; when one slow write prevents that, continue with a new `client`.
     """
-    first_seen: builtins.int
+    first_seen: _builtins.int
     """The highest timestamp that the client had received from a node before the first attempt. It must be recent: if the
     client has received none for 30 s, it calls `Gateways` first.
     """
-    retry: builtins.bool
+    retry: _builtins.bool
     """The write is in doubt. A transaction that is still undecided is then aborted, not executed."""
     def __init__(
         self,
         *,
-        client: builtins.int = ...,
-        sequence: builtins.int = ...,
-        lowest_awaited: builtins.int = ...,
-        first_seen: builtins.int = ...,
-        retry: builtins.bool = ...,
+        client: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        lowest_awaited: _builtins.int = ...,
+        first_seen: _builtins.int = ...,
+        retry: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "first_seen", b"first_seen", "lowest_awaited", b"lowest_awaited", "retry", b"retry", "sequence", b"sequence"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "first_seen", b"first_seen", "lowest_awaited", b"lowest_awaited", "retry", b"retry", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WriteId = WriteId
+Global___WriteId: _TypeAlias = WriteId  # noqa: Y015
 
-@typing.final
-class Row(google.protobuf.message.Message):
+@_typing.final
+class Row(_message.Message):
     """A key with its value."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    TS_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_MS_FIELD_NUMBER: builtins.int
-    COLLECTION_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    value: builtins.bytes
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TS_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    COLLECTION_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    value: _builtins.bytes
     """Empty if the request set `keys_only`."""
-    ts: builtins.int
+    ts: _builtins.int
     """The timestamp of the write that stored the value."""
-    expires_at_ms: builtins.int
+    expires_at_ms: _builtins.int
     """When the key expires, in milliseconds since 1970. 0 means never."""
-    collection: builtins.bool
+    collection: _builtins.bool
     """The key holds a collection, such as a set, a map or a list. `value` is then empty, and must not be returned as the
     key's value. It can be set in `GetMany`, in the results of `Txn`, and in `current`.
     """
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        value: builtins.bytes = ...,
-        ts: builtins.int = ...,
-        expires_at_ms: builtins.int = ...,
-        collection: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        ts: _builtins.int = ...,
+        expires_at_ms: _builtins.int = ...,
+        collection: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["collection", b"collection", "expires_at_ms", b"expires_at_ms", "key", b"key", "ts", b"ts", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "expires_at_ms", b"expires_at_ms", "key", b"key", "ts", b"ts", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Row = Row
+Global___Row: _TypeAlias = Row  # noqa: Y015
 
-@typing.final
-class KeyRange(google.protobuf.message.Message):
+@_typing.final
+class KeyRange(_message.Message):
     """Selects keys by a prefix and by bounds. An empty message selects all keys. To select exactly one key, set `start` to
     the key, and `end` to the key followed by a zero byte.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    END_FIELD_NUMBER: builtins.int
-    prefix: builtins.bytes
+    PREFIX_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
     """Release 0.5.0 refuses a prefix together with `start` or `end`."""
-    start: builtins.bytes
+    start: _builtins.bytes
     """The first key, inclusive. Empty means the lowest key."""
-    end: builtins.bytes
+    end: _builtins.bytes
     """The end, exclusive. Empty means unbounded."""
     def __init__(
         self,
         *,
-        prefix: builtins.bytes = ...,
-        start: builtins.bytes = ...,
-        end: builtins.bytes = ...,
+        prefix: _builtins.bytes = ...,
+        start: _builtins.bytes = ...,
+        end: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["end", b"end", "prefix", b"prefix", "start", b"start"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "prefix", b"prefix", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyRange = KeyRange
+Global___KeyRange: _TypeAlias = KeyRange  # noqa: Y015
 
-@typing.final
-class Condition(google.protobuf.message.Message):
+@_typing.final
+class Condition(_message.Message):
     """A test of a key's current state."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EXISTS_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    TS_FIELD_NUMBER: builtins.int
-    exists: builtins.bool
+    EXISTS_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TS_FIELD_NUMBER: _builtins.int
+    exists: _builtins.bool
     """Whether the key exists."""
-    value: builtins.bytes
+    value: _builtins.bytes
     """The key has exactly this value."""
-    ts: builtins.int
+    ts: _builtins.int
     """The key was last written at this timestamp."""
     def __init__(
         self,
         *,
-        exists: builtins.bool = ...,
-        value: builtins.bytes = ...,
-        ts: builtins.int = ...,
+        exists: _builtins.bool = ...,
+        value: _builtins.bytes = ...,
+        ts: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["exists", b"exists", "test", b"test", "ts", b"ts", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["exists", b"exists", "test", b"test", "ts", b"ts", "value", b"value"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["test", b"test"]) -> typing.Literal["exists", "value", "ts"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "test", b"test", "ts", b"ts", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "test", b"test", "ts", b"ts", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_test: _TypeAlias = _typing.Literal["exists", "value", "ts"]  # noqa: Y015
+    _WhichOneofArgType_test: _TypeAlias = _typing.Literal["test", b"test"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_test) -> _WhichOneofReturnType_test | None: ...
 
-global___Condition = Condition
+Global___Condition: _TypeAlias = Condition  # noqa: Y015
 
-@typing.final
-class GetRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    CONSISTENCY_FIELD_NUMBER: builtins.int
-    SKIP_RENEWAL_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    at: builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    SKIP_RENEWAL_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    at: _builtins.int
     """Reads the state at this timestamp. 0 means the latest state."""
-    consistency: global___Consistency.ValueType
-    skip_renewal: builtins.bool
+    consistency: Global___Consistency.ValueType
+    skip_renewal: _builtins.bool
     """The read does not extend the life of a key whose class has `renew=yes`, such as a session."""
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        at: builtins.int = ...,
-        consistency: global___Consistency.ValueType = ...,
-        skip_renewal: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        at: _builtins.int = ...,
+        consistency: Global___Consistency.ValueType = ...,
+        skip_renewal: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "consistency", b"consistency", "key", b"key", "skip_renewal", b"skip_renewal"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "consistency", b"consistency", "key", b"key", "skip_renewal", b"skip_renewal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetRequest = GetRequest
+Global___GetRequest: _TypeAlias = GetRequest  # noqa: Y015
 
-@typing.final
-class GetResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROW_FIELD_NUMBER: builtins.int
-    PENDING_WRITES_FIELD_NUMBER: builtins.int
-    pending_writes: builtins.int
+    ROW_FIELD_NUMBER: _builtins.int
+    PENDING_WRITES_FIELD_NUMBER: _builtins.int
+    pending_writes: _builtins.int
     """For a stale read of a key with `writes=available`: the number of the node's undelivered writes that `row` includes."""
-    @property
-    def row(self) -> global___Row:
+    @_builtins.property
+    def row(self) -> Global___Row:
         """Absent if the key does not exist."""
 
     def __init__(
         self,
         *,
-        row: global___Row | None = ...,
-        pending_writes: builtins.int = ...,
+        row: Global___Row | None = ...,
+        pending_writes: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["row", b"row"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["pending_writes", b"pending_writes", "row", b"row"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["row", b"row"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pending_writes", b"pending_writes", "row", b"row"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetResponse = GetResponse
+Global___GetResponse: _TypeAlias = GetResponse  # noqa: Y015
 
-@typing.final
-class GetManyRequest(google.protobuf.message.Message):
+@_typing.final
+class GetManyRequest(_message.Message):
     """The read is linearizable, whatever the classes of the keys. The keys on disk are read from one snapshot, and each
     memory key on its own. The call fails as a whole if the user is not allowed to read one of the keys, and with
     `too_large` if the values add up to more than 16 MiB. It is always safe to retry.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEYS_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    SKIP_RENEWAL_FIELD_NUMBER: builtins.int
-    at: builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    SKIP_RENEWAL_FIELD_NUMBER: _builtins.int
+    at: _builtins.int
     """Reads the state at this timestamp. 0 takes a fresh snapshot."""
-    skip_renewal: builtins.bool
+    skip_renewal: _builtins.bool
     """As in `GetRequest`."""
-    @property
-    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """At most 1,024 keys, in a request of at most 1 MiB. A key can appear more than once."""
 
     def __init__(
         self,
         *,
-        keys: collections.abc.Iterable[builtins.bytes] | None = ...,
-        at: builtins.int = ...,
-        skip_renewal: builtins.bool = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        at: _builtins.int = ...,
+        skip_renewal: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "keys", b"keys", "skip_renewal", b"skip_renewal"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "keys", b"keys", "skip_renewal", b"skip_renewal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetManyRequest = GetManyRequest
+Global___GetManyRequest: _TypeAlias = GetManyRequest  # noqa: Y015
 
-@typing.final
-class GetManyResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetManyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    at: builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    at: _builtins.int
     """The timestamp of the snapshot. 0 if none was needed, because no key is on disk."""
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GetResponse]:
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetResponse]:
         """One result for each key of the request, in order. `pending_writes` is always 0."""
 
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[global___GetResponse] | None = ...,
-        at: builtins.int = ...,
+        results: _abc.Iterable[Global___GetResponse] | None = ...,
+        at: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetManyResponse = GetManyResponse
+Global___GetManyResponse: _TypeAlias = GetManyResponse  # noqa: Y015
 
-@typing.final
-class PutRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    CONDITION_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    ALLOW_ACCEPTED_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    value: builtins.bytes
-    ttl_ms: builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ALLOW_ACCEPTED_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    value: _builtins.bytes
+    ttl_ms: _builtins.int
     """The time to live, in milliseconds. With 0, the key has the TTL of its class, or does not expire."""
-    allow_accepted: builtins.bool
+    allow_accepted: _builtins.bool
     """The client understands `accepted_copies`. Without this flag, an accepted write that has an `id` gets the error
     `unknown_outcome` with the reason `accepted`.
     """
-    @property
-    def condition(self) -> global___Condition:
+    @_builtins.property
+    def condition(self) -> Global___Condition:
         """If present, the write is applied only if the condition holds."""
 
-    @property
-    def id(self) -> global___WriteId:
+    @_builtins.property
+    def id(self) -> Global___WriteId:
         """Without an ID, a retry can apply the write twice."""
 
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        value: builtins.bytes = ...,
-        ttl_ms: builtins.int = ...,
-        condition: global___Condition | None = ...,
-        id: global___WriteId | None = ...,
-        allow_accepted: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        ttl_ms: _builtins.int = ...,
+        condition: Global___Condition | None = ...,
+        id: Global___WriteId | None = ...,
+        allow_accepted: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["condition", b"condition", "id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_accepted", b"allow_accepted", "condition", b"condition", "id", b"id", "key", b"key", "ttl_ms", b"ttl_ms", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "condition", b"condition", "id", b"id", "key", b"key", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutRequest = PutRequest
+Global___PutRequest: _TypeAlias = PutRequest  # noqa: Y015
 
-@typing.final
-class PutResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DONE_FIELD_NUMBER: builtins.int
-    TS_FIELD_NUMBER: builtins.int
-    CURRENT_FIELD_NUMBER: builtins.int
-    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
-    done: builtins.bool
+    DONE_FIELD_NUMBER: _builtins.int
+    TS_FIELD_NUMBER: _builtins.int
+    CURRENT_FIELD_NUMBER: _builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: _builtins.int
+    done: _builtins.bool
     """False if the condition did not hold."""
-    ts: builtins.int
+    ts: _builtins.int
     """The timestamp of the write, if `done`."""
-    accepted_copies: builtins.int
+    accepted_copies: _builtins.int
     """Not 0 if the write was *accepted*: the number of nodes that store it, 1 or 2. That happens only if the key's class
     has `writes=available`. An accepted write is durable and will be delivered once, or moved to the dead-letter queue,
     but it is not committed yet. It is a definite result: do not repeat the write. `done` is then true, and `ts` is 0.
     """
-    @property
-    def current(self) -> global___Row:
+    @_builtins.property
+    def current(self) -> Global___Row:
         """If the condition did not hold: the current row, without `expires_at_ms`. Absent if the key does not exist."""
 
     def __init__(
         self,
         *,
-        done: builtins.bool = ...,
-        ts: builtins.int = ...,
-        current: global___Row | None = ...,
-        accepted_copies: builtins.int = ...,
+        done: _builtins.bool = ...,
+        ts: _builtins.int = ...,
+        current: Global___Row | None = ...,
+        accepted_copies: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["current", b"current"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "current", b"current", "done", b"done", "ts", b"ts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["current", b"current"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_copies", b"accepted_copies", "current", b"current", "done", b"done", "ts", b"ts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutResponse = PutResponse
+Global___PutResponse: _TypeAlias = PutResponse  # noqa: Y015
 
-@typing.final
-class DeleteRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    CONDITION_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    ALLOW_ACCEPTED_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    allow_accepted: builtins.bool
+    KEY_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ALLOW_ACCEPTED_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    allow_accepted: _builtins.bool
     """As in `PutRequest`."""
-    @property
-    def condition(self) -> global___Condition:
+    @_builtins.property
+    def condition(self) -> Global___Condition:
         """If present, the key is deleted only if the condition holds."""
 
-    @property
-    def id(self) -> global___WriteId: ...
+    @_builtins.property
+    def id(self) -> Global___WriteId: ...
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        condition: global___Condition | None = ...,
-        id: global___WriteId | None = ...,
-        allow_accepted: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        condition: Global___Condition | None = ...,
+        id: Global___WriteId | None = ...,
+        allow_accepted: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["condition", b"condition", "id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_accepted", b"allow_accepted", "condition", b"condition", "id", b"id", "key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "condition", b"condition", "id", b"id", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteRequest = DeleteRequest
+Global___DeleteRequest: _TypeAlias = DeleteRequest  # noqa: Y015
 
-@typing.final
-class DeleteResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DONE_FIELD_NUMBER: builtins.int
-    TS_FIELD_NUMBER: builtins.int
-    EXISTED_FIELD_NUMBER: builtins.int
-    CURRENT_FIELD_NUMBER: builtins.int
-    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
-    done: builtins.bool
+    DONE_FIELD_NUMBER: _builtins.int
+    TS_FIELD_NUMBER: _builtins.int
+    EXISTED_FIELD_NUMBER: _builtins.int
+    CURRENT_FIELD_NUMBER: _builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: _builtins.int
+    done: _builtins.bool
     """False if the condition did not hold."""
-    ts: builtins.int
+    ts: _builtins.int
     """The timestamp of the write, if `done`."""
-    existed: builtins.bool
+    existed: _builtins.bool
     """Whether the key existed, if `done`."""
-    accepted_copies: builtins.int
+    accepted_copies: _builtins.int
     """As in `PutResponse`. `existed` is then unknown."""
-    @property
-    def current(self) -> global___Row:
+    @_builtins.property
+    def current(self) -> Global___Row:
         """As in `PutResponse`."""
 
     def __init__(
         self,
         *,
-        done: builtins.bool = ...,
-        ts: builtins.int = ...,
-        existed: builtins.bool = ...,
-        current: global___Row | None = ...,
-        accepted_copies: builtins.int = ...,
+        done: _builtins.bool = ...,
+        ts: _builtins.int = ...,
+        existed: _builtins.bool = ...,
+        current: Global___Row | None = ...,
+        accepted_copies: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["current", b"current"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "current", b"current", "done", b"done", "existed", b"existed", "ts", b"ts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["current", b"current"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_copies", b"accepted_copies", "current", b"current", "done", b"done", "existed", b"existed", "ts", b"ts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteResponse = DeleteResponse
+Global___DeleteResponse: _TypeAlias = DeleteResponse  # noqa: Y015
 
-@typing.final
-class IncrRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class IncrRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    BY_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    ALLOW_ACCEPTED_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    by: builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ALLOW_ACCEPTED_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    by: _builtins.int
     """The amount to add, which may be negative."""
-    allow_accepted: builtins.bool
+    allow_accepted: _builtins.bool
     """As in `PutRequest`."""
-    ttl_ms: builtins.int
+    ttl_ms: _builtins.int
     """The time to live of a counter that this call creates, in milliseconds. An existing counter keeps its expiry time.
     With 0, a new counter has the TTL of its class, or does not expire.
     """
-    @property
-    def id(self) -> global___WriteId: ...
+    @_builtins.property
+    def id(self) -> Global___WriteId: ...
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        by: builtins.int = ...,
-        id: global___WriteId | None = ...,
-        allow_accepted: builtins.bool = ...,
-        ttl_ms: builtins.int = ...,
+        key: _builtins.bytes = ...,
+        by: _builtins.int = ...,
+        id: Global___WriteId | None = ...,
+        allow_accepted: _builtins.bool = ...,
+        ttl_ms: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_accepted", b"allow_accepted", "by", b"by", "id", b"id", "key", b"key", "ttl_ms", b"ttl_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "by", b"by", "id", b"id", "key", b"key", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___IncrRequest = IncrRequest
+Global___IncrRequest: _TypeAlias = IncrRequest  # noqa: Y015
 
-@typing.final
-class AddRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AddRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    ADD_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    @property
-    def add(self) -> global___AddOperation: ...
-    @property
-    def id(self) -> global___WriteId: ...
+    KEY_FIELD_NUMBER: _builtins.int
+    ADD_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    @_builtins.property
+    def add(self) -> Global___AddOperation: ...
+    @_builtins.property
+    def id(self) -> Global___WriteId: ...
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        add: global___AddOperation | None = ...,
-        id: global___WriteId | None = ...,
+        key: _builtins.bytes = ...,
+        add: Global___AddOperation | None = ...,
+        id: Global___WriteId | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add", b"add", "id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add", b"add", "id", b"id", "key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "id", b"id", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AddRequest = AddRequest
+Global___AddRequest: _TypeAlias = AddRequest  # noqa: Y015
 
-@typing.final
-class IncrResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class IncrResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALUE_FIELD_NUMBER: builtins.int
-    TS_FIELD_NUMBER: builtins.int
-    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
-    value: builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TS_FIELD_NUMBER: _builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: _builtins.int
+    value: _builtins.int
     """The sum."""
-    ts: builtins.int
-    accepted_copies: builtins.int
+    ts: _builtins.int
+    accepted_copies: _builtins.int
     """As in `PutResponse`. `value` is then unknown."""
     def __init__(
         self,
         *,
-        value: builtins.int = ...,
-        ts: builtins.int = ...,
-        accepted_copies: builtins.int = ...,
+        value: _builtins.int = ...,
+        ts: _builtins.int = ...,
+        accepted_copies: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "ts", b"ts", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_copies", b"accepted_copies", "ts", b"ts", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___IncrResponse = IncrResponse
+Global___IncrResponse: _TypeAlias = IncrResponse  # noqa: Y015
 
-@typing.final
-class ExpireRequest(google.protobuf.message.Message):
+@_typing.final
+class ExpireRequest(_message.Message):
     """The node rewrites the key with the same value, so its timestamp changes and watches report a put. A concurrent write
     is never undone; if other clients keep changing the key, the call fails with `conflict`. It needs only permission
     to write the key.
@@ -596,55 +649,63 @@ class ExpireRequest(google.protobuf.message.Message):
     written in between. Retry it after `OUTCOME_NOTHING_CHANGED`, and otherwise report an unknown outcome.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    PERSIST_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    ttl_ms: builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    PERSIST_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    ttl_ms: _builtins.int
     """The key expires this many milliseconds from now. It must not be 0. If the key's class has `renew=yes`, a later
     read does not extend this time.
     """
-    persist: builtins.bool
+    persist: _builtins.bool
     """The key no longer expires, even if its class has a TTL. It must be true. If the class has both a TTL and
     `writes=available`, the call fails with the reason `class_conflict`.
     """
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        ttl_ms: builtins.int = ...,
-        persist: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        ttl_ms: _builtins.int = ...,
+        persist: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["change", b"change", "persist", b"persist", "ttl_ms", b"ttl_ms"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change", b"change", "key", b"key", "persist", b"persist", "ttl_ms", b"ttl_ms"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["change", b"change"]) -> typing.Literal["ttl_ms", "persist"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "persist", b"persist", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "key", b"key", "persist", b"persist", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["ttl_ms", "persist"]  # noqa: Y015
+    _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
-global___ExpireRequest = ExpireRequest
+Global___ExpireRequest: _TypeAlias = ExpireRequest  # noqa: Y015
 
-@typing.final
-class ExpireResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExpireResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EXISTED_FIELD_NUMBER: builtins.int
-    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
-    existed: builtins.bool
+    EXISTED_FIELD_NUMBER: _builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: _builtins.int
+    existed: _builtins.bool
     """Whether the key exists. A missing key is not an error, and is not created."""
-    accepted_copies: builtins.int
+    accepted_copies: _builtins.int
     """As in `PutResponse`. `existed` is then unknown."""
     def __init__(
         self,
         *,
-        existed: builtins.bool = ...,
-        accepted_copies: builtins.int = ...,
+        existed: _builtins.bool = ...,
+        accepted_copies: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "existed", b"existed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_copies", b"accepted_copies", "existed", b"existed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExpireResponse = ExpireResponse
+Global___ExpireResponse: _TypeAlias = ExpireResponse  # noqa: Y015
 
-@typing.final
-class BatchRequest(google.protobuf.message.Message):
+@_typing.final
+class BatchRequest(_message.Message):
     """The node first checks all operations against permissions, size limits, schemas and unique fields. If one is refused,
     the call fails with an error that has its `operation`, and nothing is written. Every error that a node reports for
     this call has `OUTCOME_NOTHING_CHANGED`; a failure after the checks is in the response.
@@ -654,11 +715,11 @@ class BatchRequest(google.protobuf.message.Message):
     as several requests; to keep the order of the writes to one key, wait for each response.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OPERATIONS_FIELD_NUMBER: builtins.int
-    @property
-    def operations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Operation]:
+    OPERATIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """At most 4,096 puts and deletes, in a request of at most 17 MiB. They are applied in any order, but of several
         operations on one key, the last one wins.
         """
@@ -666,24 +727,28 @@ class BatchRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        operations: collections.abc.Iterable[global___Operation] | None = ...,
+        operations: _abc.Iterable[Global___Operation] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["operations", b"operations"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operations", b"operations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BatchRequest = BatchRequest
+Global___BatchRequest: _TypeAlias = BatchRequest  # noqa: Y015
 
-@typing.final
-class BatchResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BatchResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BatchResult]:
+    RESULTS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___BatchResult]:
         """One result for each operation, in order. All operations on one key have the result of the last of them."""
 
-    @property
-    def error(self) -> nodenomad._proto.error_pb2.Error:
+    @_builtins.property
+    def error(self) -> _error_pb2.Error:
         """Why the batch stopped. Present exactly if an operation is neither committed nor accepted. Its `outcome` describes
         only the write that failed, so never report it as the outcome of the batch. If it is `retryable`, the operations
         that were not written can be sent again.
@@ -692,35 +757,42 @@ class BatchResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[global___BatchResult] | None = ...,
-        error: nodenomad._proto.error_pb2.Error | None = ...,
+        results: _abc.Iterable[Global___BatchResult] | None = ...,
+        error: _error_pb2.Error | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["error", b"error"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BatchResponse = BatchResponse
+Global___BatchResponse: _TypeAlias = BatchResponse  # noqa: Y015
 
-@typing.final
-class BatchResult(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BatchResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATE_FIELD_NUMBER: builtins.int
-    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
-    state: global___BatchState.ValueType
-    accepted_copies: builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: _builtins.int
+    state: Global___BatchState.ValueType
+    accepted_copies: _builtins.int
     """For `BATCH_STATE_ACCEPTED`: as in `PutResponse`."""
     def __init__(
         self,
         *,
-        state: global___BatchState.ValueType = ...,
-        accepted_copies: builtins.int = ...,
+        state: Global___BatchState.ValueType = ...,
+        accepted_copies: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "state", b"state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_copies", b"accepted_copies", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BatchResult = BatchResult
+Global___BatchResult: _TypeAlias = BatchResult  # noqa: Y015
 
-@typing.final
-class MultiplexRequest(google.protobuf.message.Message):
+@_typing.final
+class MultiplexRequest(_message.Message):
     """Lets the concurrent calls of one client share the cost of a gRPC call. The node executes them concurrently and in no
     order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
     error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
@@ -730,74 +802,82 @@ class MultiplexRequest(google.protobuf.message.Message):
     are valid, and each other write is in doubt.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CALLS_FIELD_NUMBER: builtins.int
-    @property
-    def calls(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SingleCall]:
+    CALLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___SingleCall]:
         """1 to 256 calls, in a request of at most 1 MiB."""
 
     def __init__(
         self,
         *,
-        calls: collections.abc.Iterable[global___SingleCall] | None = ...,
+        calls: _abc.Iterable[Global___SingleCall] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["calls", b"calls"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MultiplexRequest = MultiplexRequest
+Global___MultiplexRequest: _TypeAlias = MultiplexRequest  # noqa: Y015
 
-@typing.final
-class SingleCall(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SingleCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GET_FIELD_NUMBER: builtins.int
-    PUT_FIELD_NUMBER: builtins.int
-    DELETE_FIELD_NUMBER: builtins.int
-    INCR_FIELD_NUMBER: builtins.int
-    TIMEOUT_MS_FIELD_NUMBER: builtins.int
-    timeout_ms: builtins.int
+    GET_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    INCR_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    timeout_ms: _builtins.int
     """The time limit of this call, in milliseconds. The deadline of the `Multiplex` call applies if it is earlier, or if
     this is 0.
     """
-    @property
-    def get(self) -> global___GetRequest: ...
-    @property
-    def put(self) -> global___PutRequest: ...
-    @property
-    def delete(self) -> global___DeleteRequest: ...
-    @property
-    def incr(self) -> global___IncrRequest: ...
+    @_builtins.property
+    def get(self) -> Global___GetRequest: ...
+    @_builtins.property
+    def put(self) -> Global___PutRequest: ...
+    @_builtins.property
+    def delete(self) -> Global___DeleteRequest: ...
+    @_builtins.property
+    def incr(self) -> Global___IncrRequest: ...
     def __init__(
         self,
         *,
-        get: global___GetRequest | None = ...,
-        put: global___PutRequest | None = ...,
-        delete: global___DeleteRequest | None = ...,
-        incr: global___IncrRequest | None = ...,
-        timeout_ms: builtins.int = ...,
+        get: Global___GetRequest | None = ...,
+        put: Global___PutRequest | None = ...,
+        delete: Global___DeleteRequest | None = ...,
+        incr: Global___IncrRequest | None = ...,
+        timeout_ms: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request", "timeout_ms", b"timeout_ms"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["request", b"request"]) -> typing.Literal["get", "put", "delete", "incr"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "put", "delete", "incr"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
-global___SingleCall = SingleCall
+Global___SingleCall: _TypeAlias = SingleCall  # noqa: Y015
 
-@typing.final
-class MultiplexResponse(google.protobuf.message.Message):
+@_typing.final
+class MultiplexResponse(_message.Message):
     """The results that are ready. A result never waits for another call, so a slow shard delays only its own keys. A stream
     that ends without an error has delivered exactly one result for each call.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    LEADERS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SingleResult]:
+    RESULTS_FIELD_NUMBER: _builtins.int
+    LEADERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___SingleResult]:
         """At least one result. All but the last of them add up to less than 64 KiB."""
 
-    @property
-    def leaders(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LeaderHint]:
+    @_builtins.property
+    def leaders(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaderHint]:
         """The leaders of shards to which the node has forwarded calls, if the client has asked for hints. A stream has each
         hint at most once.
         """
@@ -805,57 +885,65 @@ class MultiplexResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[global___SingleResult] | None = ...,
-        leaders: collections.abc.Iterable[global___LeaderHint] | None = ...,
+        results: _abc.Iterable[Global___SingleResult] | None = ...,
+        leaders: _abc.Iterable[Global___LeaderHint] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["leaders", b"leaders", "results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leaders", b"leaders", "results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MultiplexResponse = MultiplexResponse
+Global___MultiplexResponse: _TypeAlias = MultiplexResponse  # noqa: Y015
 
-@typing.final
-class SingleResult(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SingleResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INDEX_FIELD_NUMBER: builtins.int
-    GET_FIELD_NUMBER: builtins.int
-    PUT_FIELD_NUMBER: builtins.int
-    DELETE_FIELD_NUMBER: builtins.int
-    INCR_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    index: builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    GET_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    INCR_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
     """The position of the call in `MultiplexRequest.calls`, from 0."""
-    status: builtins.int
+    status: _builtins.int
     """The gRPC status code with which the call's own method would have ended: 0 unless the result is an `error`."""
-    @property
-    def get(self) -> global___GetResponse: ...
-    @property
-    def put(self) -> global___PutResponse: ...
-    @property
-    def delete(self) -> global___DeleteResponse: ...
-    @property
-    def incr(self) -> global___IncrResponse: ...
-    @property
-    def error(self) -> nodenomad._proto.error_pb2.Error: ...
+    @_builtins.property
+    def get(self) -> Global___GetResponse: ...
+    @_builtins.property
+    def put(self) -> Global___PutResponse: ...
+    @_builtins.property
+    def delete(self) -> Global___DeleteResponse: ...
+    @_builtins.property
+    def incr(self) -> Global___IncrResponse: ...
+    @_builtins.property
+    def error(self) -> _error_pb2.Error: ...
     def __init__(
         self,
         *,
-        index: builtins.int = ...,
-        get: global___GetResponse | None = ...,
-        put: global___PutResponse | None = ...,
-        delete: global___DeleteResponse | None = ...,
-        incr: global___IncrResponse | None = ...,
-        error: nodenomad._proto.error_pb2.Error | None = ...,
-        status: builtins.int = ...,
+        index: _builtins.int = ...,
+        get: Global___GetResponse | None = ...,
+        put: Global___PutResponse | None = ...,
+        delete: Global___DeleteResponse | None = ...,
+        incr: Global___IncrResponse | None = ...,
+        error: _error_pb2.Error | None = ...,
+        status: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "put", b"put", "result", b"result"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "index", b"index", "put", b"put", "result", b"result", "status", b"status"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["result", b"result"]) -> typing.Literal["get", "put", "delete", "incr", "error"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "put", b"put", "result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "index", b"index", "put", b"put", "result", b"result", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "put", "delete", "incr", "error"]  # noqa: Y015
+    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
-global___SingleResult = SingleResult
+Global___SingleResult: _TypeAlias = SingleResult  # noqa: Y015
 
-@typing.final
-class LeaderHint(google.protobuf.message.Message):
+@_typing.final
+class LeaderHint(_message.Message):
     """Names the node that leads a range of keys. A call that goes to that node's gateway need not be forwarded. The hint
     can be out of date at any time, which is harmless, because every node serves all keys.
 
@@ -868,67 +956,78 @@ class LeaderHint(google.protobuf.message.Message):
     to read, and the range is cut to the prefix of that permission.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    START_FIELD_NUMBER: builtins.int
-    END_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    start: builtins.bytes
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    start: _builtins.bytes
     """The first key, inclusive. Empty means the lowest key."""
-    end: builtins.bytes
+    end: _builtins.bytes
     """The end, exclusive. Empty means unbounded. The hint replaces what earlier hints have said about this range."""
-    node: builtins.str
+    node: _builtins.str
     """The leader's name, as in `Gateway.node`."""
     def __init__(
         self,
         *,
-        start: builtins.bytes = ...,
-        end: builtins.bytes = ...,
-        node: builtins.str = ...,
+        start: _builtins.bytes = ...,
+        end: _builtins.bytes = ...,
+        node: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["end", b"end", "node", b"node", "start", b"start"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "node", b"node", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaderHint = LeaderHint
+Global___LeaderHint: _TypeAlias = LeaderHint  # noqa: Y015
 
-@typing.final
-class CountRequest(google.protobuf.message.Message):
+@_typing.final
+class CountRequest(_message.Message):
     """The node scans the keys without their values, so a large range needs a long deadline. It is always safe to retry."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGE_FIELD_NUMBER: builtins.int
-    @property
-    def range(self) -> global___KeyRange: ...
+    RANGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def range(self) -> Global___KeyRange: ...
     def __init__(
         self,
         *,
-        range: global___KeyRange | None = ...,
+        range: Global___KeyRange | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["range", b"range"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["range", b"range"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["range", b"range"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["range", b"range"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CountRequest = CountRequest
+Global___CountRequest: _TypeAlias = CountRequest  # noqa: Y015
 
-@typing.final
-class CountResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CountResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COUNT_FIELD_NUMBER: builtins.int
-    count: builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
     """The exact number of keys. Unlike `Range`, it includes collections and all memory keys. It is that of one snapshot,
     unless the range has a memory prefix or the snapshot expired during the scan.
     """
     def __init__(
         self,
         *,
-        count: builtins.int = ...,
+        count: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CountResponse = CountResponse
+Global___CountResponse: _TypeAlias = CountResponse  # noqa: Y015
 
-@typing.final
-class DeletePrefixRequest(google.protobuf.message.Message):
+@_typing.final
+class DeletePrefixRequest(_message.Message):
     """The cluster deletes the keys on disk with a job, and the call returns when all keys are gone. Other clients see them
     disappear gradually, and a key that is written during the call may or may not survive. The call needs permission to
     write the whole prefix. It fails with `conflict` and the reason `reserved` while another job reserves the keys.
@@ -938,48 +1037,56 @@ class DeletePrefixRequest(google.protobuf.message.Message):
     removes the keys that were written since. So retry automatically only after `OUTCOME_NOTHING_CHANGED`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    prefix: builtins.bytes
+    PREFIX_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
     """It must not be empty: this call never deletes all keys."""
     def __init__(
         self,
         *,
-        prefix: builtins.bytes = ...,
+        prefix: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["prefix", b"prefix"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeletePrefixRequest = DeletePrefixRequest
+Global___DeletePrefixRequest: _TypeAlias = DeletePrefixRequest  # noqa: Y015
 
-@typing.final
-class DeletePrefixResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeletePrefixResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELETED_FIELD_NUMBER: builtins.int
-    JOB_FIELD_NUMBER: builtins.int
-    SKIPPED_PREFIXES_FIELD_NUMBER: builtins.int
-    deleted: builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    SKIPPED_PREFIXES_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
     """The number of deleted keys."""
-    job: builtins.int
+    job: _builtins.int
     """The ID of the job, for `nomad job undo`. 0 if there was none."""
-    @property
-    def skipped_prefixes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    @_builtins.property
+    def skipped_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The prefixes of the graphs and views whose rows were left as they are."""
 
     def __init__(
         self,
         *,
-        deleted: builtins.int = ...,
-        job: builtins.int = ...,
-        skipped_prefixes: collections.abc.Iterable[builtins.bytes] | None = ...,
+        deleted: _builtins.int = ...,
+        job: _builtins.int = ...,
+        skipped_prefixes: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "job", b"job", "skipped_prefixes", b"skipped_prefixes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "job", b"job", "skipped_prefixes", b"skipped_prefixes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeletePrefixResponse = DeletePrefixResponse
+Global___DeletePrefixResponse: _TypeAlias = DeletePrefixResponse  # noqa: Y015
 
-@typing.final
-class TxnRequest(google.protobuf.message.Message):
+@_typing.final
+class TxnRequest(_message.Message):
     """A transaction has one of two forms. A conditional transaction has `conditions`, `then` and `otherwise`. An optimistic
     transaction has `at`, `reads` and `then`: it fails with `conflict` if anything in `reads` has changed or expired
     since `at`. A key can appear only once in each list of conditions or operations.
@@ -988,42 +1095,42 @@ class TxnRequest(google.protobuf.message.Message):
     first in `then`: that key takes no lock.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CONDITIONS_FIELD_NUMBER: builtins.int
-    THEN_FIELD_NUMBER: builtins.int
-    OTHERWISE_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    READS_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    ADVANCE_FIELD_NUMBER: builtins.int
-    TICKET_FIELD_NUMBER: builtins.int
-    at: builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    THEN_FIELD_NUMBER: _builtins.int
+    OTHERWISE_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ADVANCE_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    at: _builtins.int
     """The timestamp at which the client read, from `Snapshot`."""
-    advance: builtins.str
+    advance: _builtins.str
     """The `cursor` of a `FeedBatch`, which the commit marks as consumed. It cannot be combined with `conditions` or
     `otherwise`. Unless the feed is at the start of that batch, the call fails with the reason `feed_moved`.
     """
-    ticket: builtins.bytes
+    ticket: _builtins.bytes
     """The ticket of the run's turn, from `SnapshotResponse`. The request ends the turn. To end a run without a commit, send
     a request with only `at` and the ticket.
     """
-    @property
-    def conditions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TxnCondition]: ...
-    @property
-    def then(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Operation]:
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TxnCondition]: ...
+    @_builtins.property
+    def then(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """Executed if all conditions hold."""
 
-    @property
-    def otherwise(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Operation]:
+    @_builtins.property
+    def otherwise(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """Executed if a condition does not hold."""
 
-    @property
-    def reads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Read]:
+    @_builtins.property
+    def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Read]:
         """What the client read at `at`, including keys that did not exist."""
 
-    @property
-    def id(self) -> global___WriteId:
+    @_builtins.property
+    def id(self) -> Global___WriteId:
         """With an ID, the node makes one attempt and reports a conflict to the client. Without one, it retries a conditional
         transaction itself.
         """
@@ -1031,89 +1138,99 @@ class TxnRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        conditions: collections.abc.Iterable[global___TxnCondition] | None = ...,
-        then: collections.abc.Iterable[global___Operation] | None = ...,
-        otherwise: collections.abc.Iterable[global___Operation] | None = ...,
-        at: builtins.int = ...,
-        reads: collections.abc.Iterable[global___Read] | None = ...,
-        id: global___WriteId | None = ...,
-        advance: builtins.str = ...,
-        ticket: builtins.bytes = ...,
+        conditions: _abc.Iterable[Global___TxnCondition] | None = ...,
+        then: _abc.Iterable[Global___Operation] | None = ...,
+        otherwise: _abc.Iterable[Global___Operation] | None = ...,
+        at: _builtins.int = ...,
+        reads: _abc.Iterable[Global___Read] | None = ...,
+        id: Global___WriteId | None = ...,
+        advance: _builtins.str = ...,
+        ticket: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["advance", b"advance", "at", b"at", "conditions", b"conditions", "id", b"id", "otherwise", b"otherwise", "reads", b"reads", "then", b"then", "ticket", b"ticket"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advance", b"advance", "at", b"at", "conditions", b"conditions", "id", b"id", "otherwise", b"otherwise", "reads", b"reads", "then", b"then", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TxnRequest = TxnRequest
+Global___TxnRequest: _TypeAlias = TxnRequest  # noqa: Y015
 
-@typing.final
-class TxnCondition(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TxnCondition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    CONDITION_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    @property
-    def condition(self) -> global___Condition: ...
+    KEY_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    @_builtins.property
+    def condition(self) -> Global___Condition: ...
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        condition: global___Condition | None = ...,
+        key: _builtins.bytes = ...,
+        condition: Global___Condition | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["condition", b"condition"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["condition", b"condition", "key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TxnCondition = TxnCondition
+Global___TxnCondition: _TypeAlias = TxnCondition  # noqa: Y015
 
-@typing.final
-class Read(google.protobuf.message.Message):
+@_typing.final
+class Read(_message.Message):
     """An entry of a transaction's read set."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    RANGE_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    @property
-    def range(self) -> global___KeyRange:
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    @_builtins.property
+    def range(self) -> Global___KeyRange:
         """Also covers keys that are inserted into the range."""
 
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        range: global___KeyRange | None = ...,
+        key: _builtins.bytes = ...,
+        range: Global___KeyRange | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["key", b"key", "range", b"range", "what", b"what"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "range", b"range", "what", b"what"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["what", b"what"]) -> typing.Literal["key", "range"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "range", b"range", "what", b"what"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "range", b"range", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["key", "range"]  # noqa: Y015
+    _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
-global___Read = Read
+Global___Read: _TypeAlias = Read  # noqa: Y015
 
-@typing.final
-class Operation(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Operation(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    GET_FIELD_NUMBER: builtins.int
-    PUT_FIELD_NUMBER: builtins.int
-    DELETE_FIELD_NUMBER: builtins.int
-    INCR_FIELD_NUMBER: builtins.int
-    ADD_FIELD_NUMBER: builtins.int
-    PUT_KEEPING_TTL_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    @property
-    def get(self) -> global___GetOperation: ...
-    @property
-    def put(self) -> global___PutOperation: ...
-    @property
-    def delete(self) -> global___DeleteOperation: ...
-    @property
-    def incr(self) -> global___IncrOperation: ...
-    @property
-    def add(self) -> global___AddOperation: ...
-    @property
-    def put_keeping_ttl(self) -> global___PutOperation:
+    KEY_FIELD_NUMBER: _builtins.int
+    GET_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    INCR_FIELD_NUMBER: _builtins.int
+    ADD_FIELD_NUMBER: _builtins.int
+    PUT_KEEPING_TTL_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    @_builtins.property
+    def get(self) -> Global___GetOperation: ...
+    @_builtins.property
+    def put(self) -> Global___PutOperation: ...
+    @_builtins.property
+    def delete(self) -> Global___DeleteOperation: ...
+    @_builtins.property
+    def incr(self) -> Global___IncrOperation: ...
+    @_builtins.property
+    def add(self) -> Global___AddOperation: ...
+    @_builtins.property
+    def put_keeping_ttl(self) -> Global___PutOperation:
         """Like `put`, but an existing value passes on its expiry time, even if that is "never". `ttl_ms` applies only to a
         new key. Requires cluster version 6.
         """
@@ -1121,212 +1238,247 @@ class Operation(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        get: global___GetOperation | None = ...,
-        put: global___PutOperation | None = ...,
-        delete: global___DeleteOperation | None = ...,
-        incr: global___IncrOperation | None = ...,
-        add: global___AddOperation | None = ...,
-        put_keeping_ttl: global___PutOperation | None = ...,
+        key: _builtins.bytes = ...,
+        get: Global___GetOperation | None = ...,
+        put: Global___PutOperation | None = ...,
+        delete: Global___DeleteOperation | None = ...,
+        incr: Global___IncrOperation | None = ...,
+        add: Global___AddOperation | None = ...,
+        put_keeping_ttl: Global___PutOperation | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add", b"add", "delete", b"delete", "get", b"get", "incr", b"incr", "kind", b"kind", "put", b"put", "put_keeping_ttl", b"put_keeping_ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add", b"add", "delete", b"delete", "get", b"get", "incr", b"incr", "key", b"key", "kind", b"kind", "put", b"put", "put_keeping_ttl", b"put_keeping_ttl"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["get", "put", "delete", "incr", "add", "put_keeping_ttl"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "delete", b"delete", "get", b"get", "incr", b"incr", "kind", b"kind", "put", b"put", "put_keeping_ttl", b"put_keeping_ttl"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "delete", b"delete", "get", b"get", "incr", b"incr", "key", b"key", "kind", b"kind", "put", b"put", "put_keeping_ttl", b"put_keeping_ttl"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["get", "put", "delete", "incr", "add", "put_keeping_ttl"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___Operation = Operation
+Global___Operation: _TypeAlias = Operation  # noqa: Y015
 
-@typing.final
-class GetOperation(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetOperation(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetOperation = GetOperation
+Global___GetOperation: _TypeAlias = GetOperation  # noqa: Y015
 
-@typing.final
-class PutOperation(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutOperation(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALUE_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    value: builtins.bytes
-    ttl_ms: builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    value: _builtins.bytes
+    ttl_ms: _builtins.int
     def __init__(
         self,
         *,
-        value: builtins.bytes = ...,
-        ttl_ms: builtins.int = ...,
+        value: _builtins.bytes = ...,
+        ttl_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ttl_ms", b"ttl_ms", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutOperation = PutOperation
+Global___PutOperation: _TypeAlias = PutOperation  # noqa: Y015
 
-@typing.final
-class DeleteOperation(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteOperation(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteOperation = DeleteOperation
+Global___DeleteOperation: _TypeAlias = DeleteOperation  # noqa: Y015
 
-@typing.final
-class IncrOperation(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class IncrOperation(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BY_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    by: builtins.int
-    ttl_ms: builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    by: _builtins.int
+    ttl_ms: _builtins.int
     """As in `IncrRequest`."""
     def __init__(
         self,
         *,
-        by: builtins.int = ...,
-        ttl_ms: builtins.int = ...,
+        by: _builtins.int = ...,
+        ttl_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["by", b"by", "ttl_ms", b"ttl_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___IncrOperation = IncrOperation
+Global___IncrOperation: _TypeAlias = IncrOperation  # noqa: Y015
 
-@typing.final
-class AddOperation(google.protobuf.message.Message):
+@_typing.final
+class AddOperation(_message.Message):
     """An increment with bounds, which require cluster version 6. If the sum would be outside them, the whole call changes
     nothing, and fails with `bound_exceeded`. It is a separate message, so that an older node refuses it instead of
     ignoring the bounds.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BY_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    MIN_FIELD_NUMBER: builtins.int
-    MAX_FIELD_NUMBER: builtins.int
-    by: builtins.int
-    ttl_ms: builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    MIN_FIELD_NUMBER: _builtins.int
+    MAX_FIELD_NUMBER: _builtins.int
+    by: _builtins.int
+    ttl_ms: _builtins.int
     """As in `IncrRequest`."""
-    min: builtins.int
+    min: _builtins.int
     """The lowest sum that is allowed."""
-    max: builtins.int
+    max: _builtins.int
     """The highest sum that is allowed."""
     def __init__(
         self,
         *,
-        by: builtins.int = ...,
-        ttl_ms: builtins.int = ...,
-        min: builtins.int | None = ...,
-        max: builtins.int | None = ...,
+        by: _builtins.int = ...,
+        ttl_ms: _builtins.int = ...,
+        min: _builtins.int | None = ...,
+        max: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_max", b"_max", "_min", b"_min", "max", b"max", "min", b"min"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_max", b"_max", "_min", b"_min", "by", b"by", "max", b"max", "min", b"min", "ttl_ms", b"ttl_ms"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_max", b"_max"]) -> typing.Literal["max"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_min", b"_min"]) -> typing.Literal["min"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max", b"_max", "_min", b"_min", "max", b"max", "min", b"min"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max", b"_max", "_min", b"_min", "by", b"by", "max", b"max", "min", b"min", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__max: _TypeAlias = _typing.Literal["max"]  # noqa: Y015
+    _WhichOneofArgType__max: _TypeAlias = _typing.Literal["_max", b"_max"]  # noqa: Y015
+    _WhichOneofReturnType__min: _TypeAlias = _typing.Literal["min"]  # noqa: Y015
+    _WhichOneofArgType__min: _TypeAlias = _typing.Literal["_min", b"_min"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max) -> _WhichOneofReturnType__max | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__min) -> _WhichOneofReturnType__min | None: ...
 
-global___AddOperation = AddOperation
+Global___AddOperation: _TypeAlias = AddOperation  # noqa: Y015
 
-@typing.final
-class TxnResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TxnResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DONE_FIELD_NUMBER: builtins.int
-    TS_FIELD_NUMBER: builtins.int
-    RESULTS_FIELD_NUMBER: builtins.int
-    RESULTS_MISSING_FIELD_NUMBER: builtins.int
-    done: builtins.bool
+    DONE_FIELD_NUMBER: _builtins.int
+    TS_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
+    RESULTS_MISSING_FIELD_NUMBER: _builtins.int
+    done: _builtins.bool
     """Whether the conditions held, so that `then` was executed."""
-    ts: builtins.int
+    ts: _builtins.int
     """The commit timestamp."""
-    results_missing: builtins.bool
+    results_missing: _builtins.bool
     """The transaction committed, but a retry could no longer obtain its results."""
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___OperationResult]:
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___OperationResult]:
         """One result for each operation of the executed branch."""
 
     def __init__(
         self,
         *,
-        done: builtins.bool = ...,
-        ts: builtins.int = ...,
-        results: collections.abc.Iterable[global___OperationResult] | None = ...,
-        results_missing: builtins.bool = ...,
+        done: _builtins.bool = ...,
+        ts: _builtins.int = ...,
+        results: _abc.Iterable[Global___OperationResult] | None = ...,
+        results_missing: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["done", b"done", "results", b"results", "results_missing", b"results_missing", "ts", b"ts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "results", b"results", "results_missing", b"results_missing", "ts", b"ts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TxnResponse = TxnResponse
+Global___TxnResponse: _TypeAlias = TxnResponse  # noqa: Y015
 
-@typing.final
-class OperationResult(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class OperationResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROW_FIELD_NUMBER: builtins.int
-    EXISTED_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    existed: builtins.bool
+    ROW_FIELD_NUMBER: _builtins.int
+    EXISTED_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    existed: _builtins.bool
     """For a delete: whether the key existed."""
-    value: builtins.int
+    value: _builtins.int
     """For an increment: the sum."""
-    @property
-    def row(self) -> global___Row:
+    @_builtins.property
+    def row(self) -> Global___Row:
         """For a get: the row. Absent if the key does not exist."""
 
     def __init__(
         self,
         *,
-        row: global___Row | None = ...,
-        existed: builtins.bool = ...,
-        value: builtins.int = ...,
+        row: Global___Row | None = ...,
+        existed: _builtins.bool = ...,
+        value: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["row", b"row"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["existed", b"existed", "row", b"row", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["row", b"row"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["existed", b"existed", "row", b"row", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___OperationResult = OperationResult
+Global___OperationResult: _TypeAlias = OperationResult  # noqa: Y015
 
-@typing.final
-class SnapshotRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SnapshotRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGES_FIELD_NUMBER: builtins.int
-    READING_FIELD_NUMBER: builtins.int
-    EXTEND_FIELD_NUMBER: builtins.int
-    EARLIER_FIELD_NUMBER: builtins.int
-    TICKET_FIELD_NUMBER: builtins.int
-    CLIENT_FIELD_NUMBER: builtins.int
-    LIMITS_FIELD_NUMBER: builtins.int
-    extend: builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
+    READING_FIELD_NUMBER: _builtins.int
+    EXTEND_FIELD_NUMBER: _builtins.int
+    EARLIER_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    extend: _builtins.int
     """Extends the partial snapshot at this timestamp to `reading`. If the response is `partial`, the transaction continues
     at its timestamp, at which `earlier` is unchanged. Otherwise the transaction must restart.
     """
-    ticket: builtins.bytes
+    ticket: _builtins.bytes
     """Waits for a *turn* first, during which other writes of the keys that the previous run has read wait. A turn only
     prevents conflicts, and lasts less than 2 s. The ticket comes from a conflict, or from a response that was `queued`.
     """
-    client: builtins.int
+    client: _builtins.int
     """A random number that identifies the client. Set it with `ticket`. Without a ticket, set it for a function that has
     conflicted before: it then waits for a turn if its first key is contended.
     """
-    @property
-    def ranges(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyRange]:
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyRange]:
         """If not empty, the timestamp is fresh only for these keys, and only their shards need a quorum."""
 
-    @property
-    def reading(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyRange]:
+    @_builtins.property
+    def reading(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyRange]:
         """Instead of `ranges`: the keys that a transaction is about to read. Only their shards need a quorum, and those shards
         prepare the read in the same round trip. A node that ignores this field returns a snapshot of all keys.
         """
 
-    @property
-    def earlier(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyRange]:
+    @_builtins.property
+    def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyRange]:
         """With `extend`: the `reading` of all earlier requests for this snapshot. It matters only if the timestamp must
         advance, so a client can omit it at first, and repeat the request with it if the response has another timestamp.
         """
 
-    @property
-    def limits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """With `extend`: how many rows the transaction reads of each range of `reading`, and then of `earlier`. A negative
         number counts from the end of its range. 0, or no number, means all rows.
         """
@@ -1334,377 +1486,423 @@ class SnapshotRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        ranges: collections.abc.Iterable[global___KeyRange] | None = ...,
-        reading: collections.abc.Iterable[global___KeyRange] | None = ...,
-        extend: builtins.int = ...,
-        earlier: collections.abc.Iterable[global___KeyRange] | None = ...,
-        ticket: builtins.bytes = ...,
-        client: builtins.int = ...,
-        limits: collections.abc.Iterable[builtins.int] | None = ...,
+        ranges: _abc.Iterable[Global___KeyRange] | None = ...,
+        reading: _abc.Iterable[Global___KeyRange] | None = ...,
+        extend: _builtins.int = ...,
+        earlier: _abc.Iterable[Global___KeyRange] | None = ...,
+        ticket: _builtins.bytes = ...,
+        client: _builtins.int = ...,
+        limits: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "earlier", b"earlier", "extend", b"extend", "limits", b"limits", "ranges", b"ranges", "reading", b"reading", "ticket", b"ticket"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "earlier", b"earlier", "extend", b"extend", "limits", b"limits", "ranges", b"ranges", "reading", b"reading", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SnapshotRequest = SnapshotRequest
+Global___SnapshotRequest: _TypeAlias = SnapshotRequest  # noqa: Y015
 
-@typing.final
-class SnapshotResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SnapshotResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AT_FIELD_NUMBER: builtins.int
-    PARTIAL_FIELD_NUMBER: builtins.int
-    TICKET_FIELD_NUMBER: builtins.int
-    QUEUED_FIELD_NUMBER: builtins.int
-    at: builtins.int
-    partial: builtins.bool
+    AT_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    QUEUED_FIELD_NUMBER: _builtins.int
+    at: _builtins.int
+    partial: _builtins.bool
     """The timestamp is fresh only for `reading` and `earlier`. Extend the snapshot before reading other keys."""
-    ticket: builtins.bytes
+    ticket: _builtins.bytes
     """Not empty if the run has a turn, or is queued for one."""
-    queued: builtins.bool
+    queued: _builtins.bool
     """The turn has not come yet, and `at` is 0. Repeat the request with `ticket` at once; it keeps its place."""
     def __init__(
         self,
         *,
-        at: builtins.int = ...,
-        partial: builtins.bool = ...,
-        ticket: builtins.bytes = ...,
-        queued: builtins.bool = ...,
+        at: _builtins.int = ...,
+        partial: _builtins.bool = ...,
+        ticket: _builtins.bytes = ...,
+        queued: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "partial", b"partial", "queued", b"queued", "ticket", b"ticket"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "partial", b"partial", "queued", b"queued", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SnapshotResponse = SnapshotResponse
+Global___SnapshotResponse: _TypeAlias = SnapshotResponse  # noqa: Y015
 
-@typing.final
-class RangeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RangeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGE_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    REVERSE_FIELD_NUMBER: builtins.int
-    KEYS_ONLY_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    limit: builtins.int
+    RANGE_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    REVERSE_FIELD_NUMBER: _builtins.int
+    KEYS_ONLY_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
     """The maximum number of rows. 0 means all."""
-    reverse: builtins.bool
+    reverse: _builtins.bool
     """Returns the rows in descending key order."""
-    keys_only: builtins.bool
+    keys_only: _builtins.bool
     """Omits the values."""
-    at: builtins.int
+    at: _builtins.int
     """Reads the state at this timestamp. 0 takes a fresh snapshot."""
-    @property
-    def range(self) -> global___KeyRange: ...
+    @_builtins.property
+    def range(self) -> Global___KeyRange: ...
     def __init__(
         self,
         *,
-        range: global___KeyRange | None = ...,
-        limit: builtins.int = ...,
-        reverse: builtins.bool = ...,
-        keys_only: builtins.bool = ...,
-        at: builtins.int = ...,
+        range: Global___KeyRange | None = ...,
+        limit: _builtins.int = ...,
+        reverse: _builtins.bool = ...,
+        keys_only: _builtins.bool = ...,
+        at: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["range", b"range"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "keys_only", b"keys_only", "limit", b"limit", "range", b"range", "reverse", b"reverse"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["range", b"range"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "keys_only", b"keys_only", "limit", b"limit", "range", b"range", "reverse", b"reverse"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RangeRequest = RangeRequest
+Global___RangeRequest: _TypeAlias = RangeRequest  # noqa: Y015
 
-@typing.final
-class RangeResponse(google.protobuf.message.Message):
+@_typing.final
+class RangeResponse(_message.Message):
     """One page of rows. A stream has at least one page. To resume a broken stream, repeat the request with `at` and the
     remaining range.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROWS_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    SKIPPED_PREFIXES_FIELD_NUMBER: builtins.int
-    at: builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    SKIPPED_PREFIXES_FIELD_NUMBER: _builtins.int
+    at: _builtins.int
     """The timestamp of the snapshot. The memory tier has no snapshots: if all keys of the range are in it, this is 0, and
     each page has the latest rows.
     """
-    @property
-    def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Row]: ...
-    @property
-    def skipped_prefixes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]: ...
+    @_builtins.property
+    def skipped_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """In the first page of a snapshot: the memory prefixes in the range, whose keys the stream omits."""
 
     def __init__(
         self,
         *,
-        rows: collections.abc.Iterable[global___Row] | None = ...,
-        at: builtins.int = ...,
-        skipped_prefixes: collections.abc.Iterable[builtins.bytes] | None = ...,
+        rows: _abc.Iterable[Global___Row] | None = ...,
+        at: _builtins.int = ...,
+        skipped_prefixes: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "rows", b"rows", "skipped_prefixes", b"skipped_prefixes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "rows", b"rows", "skipped_prefixes", b"skipped_prefixes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RangeResponse = RangeResponse
+Global___RangeResponse: _TypeAlias = RangeResponse  # noqa: Y015
 
-@typing.final
-class QueryRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class QueryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    QUERY_FIELD_NUMBER: builtins.int
-    PARAMETERS_JSON_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    MAX_ROWS_READ_FIELD_NUMBER: builtins.int
-    GRAPH_FIELD_NUMBER: builtins.int
-    STRICT_FIELD_NUMBER: builtins.int
-    query: builtins.str
+    QUERY_FIELD_NUMBER: _builtins.int
+    PARAMETERS_JSON_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    MAX_ROWS_READ_FIELD_NUMBER: _builtins.int
+    GRAPH_FIELD_NUMBER: _builtins.int
+    STRICT_FIELD_NUMBER: _builtins.int
+    query: _builtins.str
     """One SELECT statement, optionally after EXPLAIN."""
-    parameters_json: builtins.str
+    parameters_json: _builtins.str
     """A JSON object with the value of each `$name` in the statement. Empty if there are none."""
-    at: builtins.int
+    at: _builtins.int
     """Reads the state at this timestamp. 0 means a fresh snapshot."""
-    max_rows_read: builtins.int
+    max_rows_read: _builtins.int
     """The query fails if the shards read more rows. 0 means no limit."""
-    graph: builtins.str
+    graph: _builtins.str
     """The key prefix of a graph. If it is set, `query` is Cypher, `max_rows_read` limits the edges read and is 1,000,000
     by default, the result can take at most 16 MiB of memory, and the responses have no counters.
     """
-    strict: builtins.bool
+    strict: _builtins.bool
     """If the query has a warning, the stream ends with the error `invalid` after its rows."""
     def __init__(
         self,
         *,
-        query: builtins.str = ...,
-        parameters_json: builtins.str = ...,
-        at: builtins.int = ...,
-        max_rows_read: builtins.int = ...,
-        graph: builtins.str = ...,
-        strict: builtins.bool = ...,
+        query: _builtins.str = ...,
+        parameters_json: _builtins.str = ...,
+        at: _builtins.int = ...,
+        max_rows_read: _builtins.int = ...,
+        graph: _builtins.str = ...,
+        strict: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "graph", b"graph", "max_rows_read", b"max_rows_read", "parameters_json", b"parameters_json", "query", b"query", "strict", b"strict"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "graph", b"graph", "max_rows_read", b"max_rows_read", "parameters_json", b"parameters_json", "query", b"query", "strict", b"strict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryRequest = QueryRequest
+Global___QueryRequest: _TypeAlias = QueryRequest  # noqa: Y015
 
-@typing.final
-class QueryWarning(google.protobuf.message.Message):
+@_typing.final
+class QueryWarning(_message.Message):
     """A probable mistake in a query. It does not change the rows."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    HINT_FIELD_NUMBER: builtins.int
-    kind: builtins.str
+    KIND_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    HINT_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
     """`unknown_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds."""
-    message: builtins.str
+    message: _builtins.str
     """What was found. The wording can change between releases."""
-    hint: builtins.str
+    hint: _builtins.str
     """What to write instead, such as the nearest name. Can be empty."""
     def __init__(
         self,
         *,
-        kind: builtins.str = ...,
-        message: builtins.str = ...,
-        hint: builtins.str = ...,
+        kind: _builtins.str = ...,
+        message: _builtins.str = ...,
+        hint: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["hint", b"hint", "kind", b"kind", "message", b"message"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hint", b"hint", "kind", b"kind", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryWarning = QueryWarning
+Global___QueryWarning: _TypeAlias = QueryWarning  # noqa: Y015
 
-@typing.final
-class QueryResponse(google.protobuf.message.Message):
+@_typing.final
+class QueryResponse(_message.Message):
     """A batch of rows. There is at least one message, and a message without rows reports progress. The result is complete
     only if the stream ends without an error.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COLUMNS_FIELD_NUMBER: builtins.int
-    ROWS_JSON_FIELD_NUMBER: builtins.int
-    AT_FIELD_NUMBER: builtins.int
-    READ_ROWS_FIELD_NUMBER: builtins.int
-    READ_BYTES_FIELD_NUMBER: builtins.int
-    NOT_JSON_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    at: builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
+    ROWS_JSON_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    READ_ROWS_FIELD_NUMBER: _builtins.int
+    READ_BYTES_FIELD_NUMBER: _builtins.int
+    NOT_JSON_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    at: _builtins.int
     """The timestamp of the snapshot."""
-    read_rows: builtins.int
+    read_rows: _builtins.int
     """The number of rows that the shards have read so far."""
-    read_bytes: builtins.int
+    read_bytes: _builtins.int
     """The size of their keys and values, in bytes."""
-    not_json: builtins.int
+    not_json: _builtins.int
     """The number of rows so far whose fields were null because their value is not JSON."""
-    @property
-    def columns(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the columns. Set in the first message."""
 
-    @property
-    def rows_json(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def rows_json(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each row is a JSON array with one value for each column. JSON text keeps 64-bit integers exact."""
 
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___QueryWarning]:
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueryWarning]:
         """At most 16 warnings. Set in the last message."""
 
     def __init__(
         self,
         *,
-        columns: collections.abc.Iterable[builtins.str] | None = ...,
-        rows_json: collections.abc.Iterable[builtins.str] | None = ...,
-        at: builtins.int = ...,
-        read_rows: builtins.int = ...,
-        read_bytes: builtins.int = ...,
-        not_json: builtins.int = ...,
-        warnings: collections.abc.Iterable[global___QueryWarning] | None = ...,
+        columns: _abc.Iterable[_builtins.str] | None = ...,
+        rows_json: _abc.Iterable[_builtins.str] | None = ...,
+        at: _builtins.int = ...,
+        read_rows: _builtins.int = ...,
+        read_bytes: _builtins.int = ...,
+        not_json: _builtins.int = ...,
+        warnings: _abc.Iterable[Global___QueryWarning] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "columns", b"columns", "not_json", b"not_json", "read_bytes", b"read_bytes", "read_rows", b"read_rows", "rows_json", b"rows_json", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "columns", b"columns", "not_json", b"not_json", "read_bytes", b"read_bytes", "read_rows", b"read_rows", "rows_json", b"rows_json", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryResponse = QueryResponse
+Global___QueryResponse: _TypeAlias = QueryResponse  # noqa: Y015
 
-@typing.final
-class GraphVertex(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GraphVertex(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    LABEL_FIELD_NUMBER: builtins.int
-    PROPERTIES_JSON_FIELD_NUMBER: builtins.int
-    id: builtins.str
-    label: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    PROPERTIES_JSON_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    label: _builtins.str
     """Empty if the vertex has no label."""
-    properties_json: builtins.str
+    properties_json: _builtins.str
     """A JSON object. Empty if there are no properties."""
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        label: builtins.str = ...,
-        properties_json: builtins.str = ...,
+        id: _builtins.str = ...,
+        label: _builtins.str = ...,
+        properties_json: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id", "label", b"label", "properties_json", b"properties_json"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "label", b"label", "properties_json", b"properties_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GraphVertex = GraphVertex
+Global___GraphVertex: _TypeAlias = GraphVertex  # noqa: Y015
 
-@typing.final
-class GraphEdgeId(google.protobuf.message.Message):
+@_typing.final
+class GraphEdgeId(_message.Message):
     """Identifies an edge."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SOURCE_FIELD_NUMBER: builtins.int
-    EDGE_TYPE_FIELD_NUMBER: builtins.int
-    TARGET_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    source: builtins.str
+    SOURCE_FIELD_NUMBER: _builtins.int
+    EDGE_TYPE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
     """The ID of the vertex at which the edge starts."""
-    edge_type: builtins.str
-    target: builtins.str
+    edge_type: _builtins.str
+    target: _builtins.str
     """The ID of the vertex at which the edge ends."""
-    rank: builtins.int
+    rank: _builtins.int
     """Distinguishes edges with the same ends and type."""
     def __init__(
         self,
         *,
-        source: builtins.str = ...,
-        edge_type: builtins.str = ...,
-        target: builtins.str = ...,
-        rank: builtins.int = ...,
+        source: _builtins.str = ...,
+        edge_type: _builtins.str = ...,
+        target: _builtins.str = ...,
+        rank: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["edge_type", b"edge_type", "rank", b"rank", "source", b"source", "target", b"target"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["edge_type", b"edge_type", "rank", b"rank", "source", b"source", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GraphEdgeId = GraphEdgeId
+Global___GraphEdgeId: _TypeAlias = GraphEdgeId  # noqa: Y015
 
-@typing.final
-class GraphEdge(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GraphEdge(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    PROPERTIES_JSON_FIELD_NUMBER: builtins.int
-    TTL_MS_FIELD_NUMBER: builtins.int
-    properties_json: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    PROPERTIES_JSON_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    properties_json: _builtins.str
     """A JSON object. Empty if there are no properties."""
-    ttl_ms: builtins.int
+    ttl_ms: _builtins.int
     """The time until the edge expires, in milliseconds. 0 means that it does not expire."""
-    @property
-    def id(self) -> global___GraphEdgeId: ...
+    @_builtins.property
+    def id(self) -> Global___GraphEdgeId: ...
     def __init__(
         self,
         *,
-        id: global___GraphEdgeId | None = ...,
-        properties_json: builtins.str = ...,
-        ttl_ms: builtins.int = ...,
+        id: Global___GraphEdgeId | None = ...,
+        properties_json: _builtins.str = ...,
+        ttl_ms: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id", "properties_json", b"properties_json", "ttl_ms", b"ttl_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "properties_json", b"properties_json", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GraphEdge = GraphEdge
+Global___GraphEdge: _TypeAlias = GraphEdge  # noqa: Y015
 
-@typing.final
-class GraphWriteRequest(google.protobuf.message.Message):
+@_typing.final
+class GraphWriteRequest(_message.Message):
     """A graph write has no `WriteId`. Each change is idempotent, but a repeated one can undo a write that came in between."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GRAPH_FIELD_NUMBER: builtins.int
-    PUT_VERTEX_FIELD_NUMBER: builtins.int
-    PUT_EDGE_FIELD_NUMBER: builtins.int
-    DELETE_VERTEX_FIELD_NUMBER: builtins.int
-    DELETE_EDGE_FIELD_NUMBER: builtins.int
-    graph: builtins.str
+    GRAPH_FIELD_NUMBER: _builtins.int
+    PUT_VERTEX_FIELD_NUMBER: _builtins.int
+    PUT_EDGE_FIELD_NUMBER: _builtins.int
+    DELETE_VERTEX_FIELD_NUMBER: _builtins.int
+    DELETE_EDGE_FIELD_NUMBER: _builtins.int
+    graph: _builtins.str
     """The key prefix of the graph."""
-    delete_vertex: builtins.str
+    delete_vertex: _builtins.str
     """Deletes the vertex with this ID, and its edges."""
-    @property
-    def put_vertex(self) -> global___GraphVertex:
+    @_builtins.property
+    def put_vertex(self) -> Global___GraphVertex:
         """Creates a vertex, or replaces its label and properties."""
 
-    @property
-    def put_edge(self) -> global___GraphEdge:
+    @_builtins.property
+    def put_edge(self) -> Global___GraphEdge:
         """Creates an edge, or replaces its properties and expiry time. Both vertices must exist."""
 
-    @property
-    def delete_edge(self) -> global___GraphEdgeId: ...
+    @_builtins.property
+    def delete_edge(self) -> Global___GraphEdgeId: ...
     def __init__(
         self,
         *,
-        graph: builtins.str = ...,
-        put_vertex: global___GraphVertex | None = ...,
-        put_edge: global___GraphEdge | None = ...,
-        delete_vertex: builtins.str = ...,
-        delete_edge: global___GraphEdgeId | None = ...,
+        graph: _builtins.str = ...,
+        put_vertex: Global___GraphVertex | None = ...,
+        put_edge: Global___GraphEdge | None = ...,
+        delete_vertex: _builtins.str = ...,
+        delete_edge: Global___GraphEdgeId | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["change", b"change", "delete_edge", b"delete_edge", "delete_vertex", b"delete_vertex", "put_edge", b"put_edge", "put_vertex", b"put_vertex"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change", b"change", "delete_edge", b"delete_edge", "delete_vertex", b"delete_vertex", "graph", b"graph", "put_edge", b"put_edge", "put_vertex", b"put_vertex"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["change", b"change"]) -> typing.Literal["put_vertex", "put_edge", "delete_vertex", "delete_edge"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "delete_edge", b"delete_edge", "delete_vertex", b"delete_vertex", "put_edge", b"put_edge", "put_vertex", b"put_vertex"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "delete_edge", b"delete_edge", "delete_vertex", b"delete_vertex", "graph", b"graph", "put_edge", b"put_edge", "put_vertex", b"put_vertex"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["put_vertex", "put_edge", "delete_vertex", "delete_edge"]  # noqa: Y015
+    _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
-global___GraphWriteRequest = GraphWriteRequest
+Global___GraphWriteRequest: _TypeAlias = GraphWriteRequest  # noqa: Y015
 
-@typing.final
-class GraphWriteResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GraphWriteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELETED_FIELD_NUMBER: builtins.int
-    PENDING_FIELD_NUMBER: builtins.int
-    deleted: builtins.bool
+    DELETED_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.bool
     """Whether the vertex or edge that was to be deleted existed."""
-    pending: builtins.bool
+    pending: _builtins.bool
     """The edges of the deleted vertex still occupy space, and its ID cannot be used. Repeat the request to continue."""
     def __init__(
         self,
         *,
-        deleted: builtins.bool = ...,
-        pending: builtins.bool = ...,
+        deleted: _builtins.bool = ...,
+        pending: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "pending", b"pending"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "pending", b"pending"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GraphWriteResponse = GraphWriteResponse
+Global___GraphWriteResponse: _TypeAlias = GraphWriteResponse  # noqa: Y015
 
-@typing.final
-class ChangesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ChangesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGE_FIELD_NUMBER: builtins.int
-    AFTER_FIELD_NUMBER: builtins.int
-    ONCE_FIELD_NUMBER: builtins.int
-    PREVIOUS_FIELD_NUMBER: builtins.int
-    after: builtins.int
+    RANGE_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    ONCE_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    after: _builtins.int
     """Streams the changes after this timestamp. 0 means from now on."""
-    once: builtins.bool
+    once: _builtins.bool
     """Ends the stream once it has delivered all changes that were acknowledged before the call."""
-    previous: builtins.bool
+    previous: _builtins.bool
     """Sets `Change.previous`. A node without the feature `previous_values` leaves it absent."""
-    @property
-    def range(self) -> global___KeyRange:
+    @_builtins.property
+    def range(self) -> Global___KeyRange:
         """The keys to watch; `KeyRange` shows how to select one key. Memory keys are skipped, and a range that has no other
         keys fails with the reason `memory_tier`.
         """
@@ -1712,302 +1910,354 @@ class ChangesRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        range: global___KeyRange | None = ...,
-        after: builtins.int = ...,
-        once: builtins.bool = ...,
-        previous: builtins.bool = ...,
+        range: Global___KeyRange | None = ...,
+        after: _builtins.int = ...,
+        once: _builtins.bool = ...,
+        previous: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["range", b"range"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "once", b"once", "previous", b"previous", "range", b"range"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["range", b"range"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "once", b"once", "previous", b"previous", "range", b"range"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ChangesRequest = ChangesRequest
+Global___ChangesRequest: _TypeAlias = ChangesRequest  # noqa: Y015
 
-@typing.final
-class ChangesResponse(google.protobuf.message.Message):
+@_typing.final
+class ChangesResponse(_message.Message):
     """The changes of one write or transaction, or a progress report if `changes` is empty. The stream starts with a
     progress report, and sends one at least every 15 s. To resume a broken stream, pass the last `ts` as `after`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TS_FIELD_NUMBER: builtins.int
-    CHANGES_FIELD_NUMBER: builtins.int
-    ts: builtins.int
+    TS_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    ts: _builtins.int
     """All changes up to this timestamp have now been delivered."""
-    @property
-    def changes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Change]: ...
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]: ...
     def __init__(
         self,
         *,
-        ts: builtins.int = ...,
-        changes: collections.abc.Iterable[global___Change] | None = ...,
+        ts: _builtins.int = ...,
+        changes: _abc.Iterable[Global___Change] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["changes", b"changes", "ts", b"ts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "ts", b"ts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ChangesResponse = ChangesResponse
+Global___ChangesResponse: _TypeAlias = ChangesResponse  # noqa: Y015
 
-@typing.final
-class Change(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Change(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_MS_FIELD_NUMBER: builtins.int
-    PREVIOUS_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    kind: global___ChangeKind.ValueType
-    value: builtins.bytes
+    KEY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    kind: Global___ChangeKind.ValueType
+    value: _builtins.bytes
     """For `CHANGE_KIND_PUT`: the new value."""
-    expires_at_ms: builtins.int
+    expires_at_ms: _builtins.int
     """For `CHANGE_KIND_PUT`: when the key expires, in milliseconds since 1970. 0 means never."""
-    @property
-    def previous(self) -> global___PreviousValue:
+    @_builtins.property
+    def previous(self) -> Global___PreviousValue:
         """Present exactly if the request asked for it."""
 
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        kind: global___ChangeKind.ValueType = ...,
-        value: builtins.bytes = ...,
-        expires_at_ms: builtins.int = ...,
-        previous: global___PreviousValue | None = ...,
+        key: _builtins.bytes = ...,
+        kind: Global___ChangeKind.ValueType = ...,
+        value: _builtins.bytes = ...,
+        expires_at_ms: _builtins.int = ...,
+        previous: Global___PreviousValue | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["previous", b"previous"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["expires_at_ms", b"expires_at_ms", "key", b"key", "kind", b"kind", "previous", b"previous", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["previous", b"previous"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at_ms", b"expires_at_ms", "key", b"key", "kind", b"kind", "previous", b"previous", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Change = Change
+Global___Change: _TypeAlias = Change  # noqa: Y015
 
-@typing.final
-class PreviousValue(google.protobuf.message.Message):
+@_typing.final
+class PreviousValue(_message.Message):
     """What a key held directly before a change."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALUE_FIELD_NUMBER: builtins.int
-    value: builtins.bytes
+    VALUE_FIELD_NUMBER: _builtins.int
+    value: _builtins.bytes
     """Absent if the key did not exist, or held a collection."""
     def __init__(
         self,
         *,
-        value: builtins.bytes | None = ...,
+        value: _builtins.bytes | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_value", b"_value", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_value", b"_value", "value", b"value"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_value", b"_value"]) -> typing.Literal["value"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
+    _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
 
-global___PreviousValue = PreviousValue
+Global___PreviousValue: _TypeAlias = PreviousValue  # noqa: Y015
 
-@typing.final
-class CreateFeedRequest(google.protobuf.message.Message):
+@_typing.final
+class CreateFeedRequest(_message.Message):
     """The feed has the changes from now on. The user must be allowed to read the prefix, and becomes the feed's owner. If
     a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `conflict`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PREFIX_FIELD_NUMBER: builtins.int
-    KEEP_MS_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    KEEP_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """1 to 64 of the characters a-z, 0-9, `_`, `.` and `-`."""
-    prefix: builtins.bytes
+    prefix: _builtins.bytes
     """Empty selects all keys. It must not have memory keys."""
-    keep_ms: builtins.int
+    keep_ms: _builtins.int
     """How long a change waits for the consumer before the feed breaks: from a minute to 30 days. 0 means a day."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        prefix: builtins.bytes = ...,
-        keep_ms: builtins.int = ...,
+        name: _builtins.str = ...,
+        prefix: _builtins.bytes = ...,
+        keep_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["keep_ms", b"keep_ms", "name", b"name", "prefix", b"prefix"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_ms", b"keep_ms", "name", b"name", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateFeedRequest = CreateFeedRequest
+Global___CreateFeedRequest: _TypeAlias = CreateFeedRequest  # noqa: Y015
 
-@typing.final
-class Feed(google.protobuf.message.Message):
+@_typing.final
+class Feed(_message.Message):
     """`position`, `lag_ms` and `held_bytes` are updated every 10 s."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PREFIX_FIELD_NUMBER: builtins.int
-    KEEP_MS_FIELD_NUMBER: builtins.int
-    OWNER_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    LAG_MS_FIELD_NUMBER: builtins.int
-    HELD_BYTES_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    prefix: builtins.bytes
-    keep_ms: builtins.int
-    owner: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    KEEP_MS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    HELD_BYTES_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    prefix: _builtins.bytes
+    keep_ms: _builtins.int
+    owner: _builtins.str
     """The user who may consume the feed. Empty if there is none."""
-    state: builtins.str
+    state: _builtins.str
     """`ready`, `paused` while the owner lacks the permission, or `broken`."""
-    position: builtins.int
+    position: _builtins.int
     """All changes up to this timestamp have been consumed."""
-    lag_ms: builtins.int
+    lag_ms: _builtins.int
     """The age of the position."""
-    held_bytes: builtins.int
+    held_bytes: _builtins.int
     """The size of the history that is kept only for this feed."""
-    error: builtins.str
+    error: _builtins.str
     """Why the feed is paused or broken."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        prefix: builtins.bytes = ...,
-        keep_ms: builtins.int = ...,
-        owner: builtins.str = ...,
-        state: builtins.str = ...,
-        position: builtins.int = ...,
-        lag_ms: builtins.int = ...,
-        held_bytes: builtins.int = ...,
-        error: builtins.str = ...,
+        name: _builtins.str = ...,
+        prefix: _builtins.bytes = ...,
+        keep_ms: _builtins.int = ...,
+        owner: _builtins.str = ...,
+        state: _builtins.str = ...,
+        position: _builtins.int = ...,
+        lag_ms: _builtins.int = ...,
+        held_bytes: _builtins.int = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "held_bytes", b"held_bytes", "keep_ms", b"keep_ms", "lag_ms", b"lag_ms", "name", b"name", "owner", b"owner", "position", b"position", "prefix", b"prefix", "state", b"state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "held_bytes", b"held_bytes", "keep_ms", b"keep_ms", "lag_ms", b"lag_ms", "name", b"name", "owner", b"owner", "position", b"position", "prefix", b"prefix", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Feed = Feed
+Global___Feed: _TypeAlias = Feed  # noqa: Y015
 
-@typing.final
-class ListFeedsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListFeedsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListFeedsRequest = ListFeedsRequest
+Global___ListFeedsRequest: _TypeAlias = ListFeedsRequest  # noqa: Y015
 
-@typing.final
-class ListFeedsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListFeedsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FEEDS_FIELD_NUMBER: builtins.int
-    @property
-    def feeds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Feed]: ...
-    def __init__(
-        self,
-        *,
-        feeds: collections.abc.Iterable[global___Feed] | None = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["feeds", b"feeds"]) -> None: ...
-
-global___ListFeedsResponse = ListFeedsResponse
-
-@typing.final
-class DeleteFeedRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    FEEDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def feeds(self) -> _containers.RepeatedCompositeFieldContainer[Global___Feed]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        feeds: _abc.Iterable[Global___Feed] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feeds", b"feeds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteFeedRequest = DeleteFeedRequest
+Global___ListFeedsResponse: _TypeAlias = ListFeedsResponse  # noqa: Y015
 
-@typing.final
-class DeleteFeedResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteFeedRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EXISTED_FIELD_NUMBER: builtins.int
-    existed: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        existed: builtins.bool = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["existed", b"existed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteFeedResponse = DeleteFeedResponse
+Global___DeleteFeedRequest: _TypeAlias = DeleteFeedRequest  # noqa: Y015
 
-@typing.final
-class FollowFeedRequest(google.protobuf.message.Message):
+@_typing.final
+class DeleteFeedResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXISTED_FIELD_NUMBER: _builtins.int
+    existed: _builtins.bool
+    def __init__(
+        self,
+        *,
+        existed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["existed", b"existed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteFeedResponse: _TypeAlias = DeleteFeedResponse  # noqa: Y015
+
+@_typing.final
+class FollowFeedRequest(_message.Message):
     """The user must own the feed, or have the permission `config`. A feed that cannot deliver every change fails with the
     reason `feed_broken`. To resume a broken stream, repeat the request.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PREVIOUS_FIELD_NUMBER: builtins.int
-    ONCE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    previous: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    ONCE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    previous: _builtins.bool
     """As in `ChangesRequest`."""
-    once: builtins.bool
+    once: _builtins.bool
     """As in `ChangesRequest`."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        previous: builtins.bool = ...,
-        once: builtins.bool = ...,
+        name: _builtins.str = ...,
+        previous: _builtins.bool = ...,
+        once: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "once", b"once", "previous", b"previous"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "once", b"once", "previous", b"previous"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FollowFeedRequest = FollowFeedRequest
+Global___FollowFeedRequest: _TypeAlias = FollowFeedRequest  # noqa: Y015
 
-@typing.final
-class FeedBatch(google.protobuf.message.Message):
+@_typing.final
+class FeedBatch(_message.Message):
     """Whole writes and transactions, in timestamp order. The stream starts with an empty batch, which has no cursor, and
     sends one at least every 15 s. Pass the cursor of each other batch, in order, as `TxnRequest.advance`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SETS_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    cursor: builtins.str
+    SETS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    cursor: _builtins.str
     """Opaque."""
-    @property
-    def sets(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ChangesResponse]:
+    @_builtins.property
+    def sets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChangesResponse]:
         """None of them is a progress report."""
 
     def __init__(
         self,
         *,
-        sets: collections.abc.Iterable[global___ChangesResponse] | None = ...,
-        cursor: builtins.str = ...,
+        sets: _abc.Iterable[Global___ChangesResponse] | None = ...,
+        cursor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "sets", b"sets"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "sets", b"sets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FeedBatch = FeedBatch
+Global___FeedBatch: _TypeAlias = FeedBatch  # noqa: Y015
 
-@typing.final
-class GatewaysRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GatewaysRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GatewaysRequest = GatewaysRequest
+Global___GatewaysRequest: _TypeAlias = GatewaysRequest  # noqa: Y015
 
-@typing.final
-class GatewaysResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GatewaysResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_ID_FIELD_NUMBER: builtins.int
-    GATEWAYS_FIELD_NUMBER: builtins.int
-    SEEN_FIELD_NUMBER: builtins.int
-    FEATURES_FIELD_NUMBER: builtins.int
-    cluster_id: builtins.str
-    seen: builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    GATEWAYS_FIELD_NUMBER: _builtins.int
+    SEEN_FIELD_NUMBER: _builtins.int
+    FEATURES_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    seen: _builtins.int
     """The highest timestamp that the node has seen. See `WriteId.first_seen`."""
-    @property
-    def gateways(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Gateway]: ...
-    @property
-    def features(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def gateways(self) -> _containers.RepeatedCompositeFieldContainer[Global___Gateway]: ...
+    @_builtins.property
+    def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the responding node supports. A feature without a release in the table is in every node since 0.5.0, so a
         client need not check it. Ignore names that you do not know.
 
@@ -2025,34 +2275,42 @@ class GatewaysResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        cluster_id: builtins.str = ...,
-        gateways: collections.abc.Iterable[global___Gateway] | None = ...,
-        seen: builtins.int = ...,
-        features: collections.abc.Iterable[builtins.str] | None = ...,
+        cluster_id: _builtins.str = ...,
+        gateways: _abc.Iterable[Global___Gateway] | None = ...,
+        seen: _builtins.int = ...,
+        features: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster_id", b"cluster_id", "features", b"features", "gateways", b"gateways", "seen", b"seen"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "features", b"features", "gateways", b"gateways", "seen", b"seen"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GatewaysResponse = GatewaysResponse
+Global___GatewaysResponse: _TypeAlias = GatewaysResponse  # noqa: Y015
 
-@typing.final
-class Gateway(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Gateway(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    node: builtins.str
+    NODE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
     """The node's name, such as `n1`."""
-    address: builtins.str
+    address: _builtins.str
     """The address of its HTTP port, as `HOST:PORT`."""
-    zone: builtins.str
+    zone: _builtins.str
     def __init__(
         self,
         *,
-        node: builtins.str = ...,
-        address: builtins.str = ...,
-        zone: builtins.str = ...,
+        node: _builtins.str = ...,
+        address: _builtins.str = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node", b"node", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node", b"node", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Gateway = Gateway
+Global___Gateway: _TypeAlias = Gateway  # noqa: Y015

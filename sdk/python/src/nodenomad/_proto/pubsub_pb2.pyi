@@ -10,133 +10,159 @@ A channel needs the permission for the key of the same name: `write` to publish,
 needs `read` for all keys that start with its literal prefix, which is the part before its first wildcard.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class PublishRequest(google.protobuf.message.Message):
+DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class PublishRequest(_message.Message):
     """The request of `PubSub.Publish`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHANNEL_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    channel: builtins.bytes
+    CHANNEL_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    channel: _builtins.bytes
     """The name of the channel: 1 byte to 128 KiB. Names that start with `_/` and a zero byte are reserved."""
-    message: builtins.bytes
+    message: _builtins.bytes
     """The message: at most 16 MiB. It can be empty."""
     def __init__(
         self,
         *,
-        channel: builtins.bytes = ...,
-        message: builtins.bytes = ...,
+        channel: _builtins.bytes = ...,
+        message: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["channel", b"channel", "message", b"message"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["channel", b"channel", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PublishRequest = PublishRequest
+Global___PublishRequest: _TypeAlias = PublishRequest  # noqa: Y015
 
-@typing.final
-class PublishResponse(google.protobuf.message.Message):
+@_typing.final
+class PublishResponse(_message.Message):
     """The response of `PubSub.Publish`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECEIVERS_FIELD_NUMBER: builtins.int
-    receivers: builtins.int
+    RECEIVERS_FIELD_NUMBER: _builtins.int
+    receivers: _builtins.int
     """The number of subscriptions in the cluster for which the message was queued. A subscriber counts once for the
     channel and once for each matching pattern. This is no confirmation that any subscriber has read the message.
     """
     def __init__(
         self,
         *,
-        receivers: builtins.int = ...,
+        receivers: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["receivers", b"receivers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["receivers", b"receivers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PublishResponse = PublishResponse
+Global___PublishResponse: _TypeAlias = PublishResponse  # noqa: Y015
 
-@typing.final
-class SubscribeRequest(google.protobuf.message.Message):
+@_typing.final
+class SubscribeRequest(_message.Message):
     """The request of `PubSub.Subscribe`. It has 1 to 10,000 names of 1 byte to 128 KiB each, and at most 1 MiB in total. A
     repeated name counts once. The node subscribes to all names or to none.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHANNELS_FIELD_NUMBER: builtins.int
-    PATTERNS_FIELD_NUMBER: builtins.int
-    @property
-    def channels(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    CHANNELS_FIELD_NUMBER: _builtins.int
+    PATTERNS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def channels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The names of channels. Keyspace notifications, such as `__keyevent@0__:expired`, are channels too (docs/redis.md).
         They have weaker guarantees, and a subscriber receives only those about keys that it is allowed to read.
         """
 
-    @property
-    def patterns(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    @_builtins.property
+    def patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Glob patterns as in Redis: `*`, `?`, `[a-z]`, `[^x]`, and a backslash to escape the next byte."""
 
     def __init__(
         self,
         *,
-        channels: collections.abc.Iterable[builtins.bytes] | None = ...,
-        patterns: collections.abc.Iterable[builtins.bytes] | None = ...,
+        channels: _abc.Iterable[_builtins.bytes] | None = ...,
+        patterns: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["channels", b"channels", "patterns", b"patterns"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["channels", b"channels", "patterns", b"patterns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SubscribeRequest = SubscribeRequest
+Global___SubscribeRequest: _TypeAlias = SubscribeRequest  # noqa: Y015
 
-@typing.final
-class SubscribeResponse(google.protobuf.message.Message):
+@_typing.final
+class SubscribeResponse(_message.Message):
     """A response of `PubSub.Subscribe`. It can have up to 17 MiB, so raise the receive limit of the gRPC library."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIBED_FIELD_NUMBER: builtins.int
-    MESSAGES_FIELD_NUMBER: builtins.int
-    subscribed: builtins.bool
+    SUBSCRIBED_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    subscribed: _builtins.bool
     """Set only in the first response, which has no messages. Every message that is published after it is delivered."""
-    @property
-    def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ChannelMessage]:
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChannelMessage]:
         """The next messages, in order. Empty in a response that only shows that the stream is alive."""
 
     def __init__(
         self,
         *,
-        subscribed: builtins.bool = ...,
-        messages: collections.abc.Iterable[global___ChannelMessage] | None = ...,
+        subscribed: _builtins.bool = ...,
+        messages: _abc.Iterable[Global___ChannelMessage] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["messages", b"messages", "subscribed", b"subscribed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "subscribed", b"subscribed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SubscribeResponse = SubscribeResponse
+Global___SubscribeResponse: _TypeAlias = SubscribeResponse  # noqa: Y015
 
-@typing.final
-class ChannelMessage(google.protobuf.message.Message):
+@_typing.final
+class ChannelMessage(_message.Message):
     """A message as a subscriber receives it. It arrives once for the channel and once for each matching pattern."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHANNEL_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    PATTERN_FIELD_NUMBER: builtins.int
-    channel: builtins.bytes
+    CHANNEL_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
+    channel: _builtins.bytes
     """The channel to which the message was published."""
-    message: builtins.bytes
+    message: _builtins.bytes
     """The message."""
-    pattern: builtins.bytes
+    pattern: _builtins.bytes
     """The pattern that has matched the channel. Empty for a subscription to the channel itself."""
     def __init__(
         self,
         *,
-        channel: builtins.bytes = ...,
-        message: builtins.bytes = ...,
-        pattern: builtins.bytes = ...,
+        channel: _builtins.bytes = ...,
+        message: _builtins.bytes = ...,
+        pattern: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["channel", b"channel", "message", b"message", "pattern", b"pattern"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["channel", b"channel", "message", b"message", "pattern", b"pattern"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ChannelMessage = ChannelMessage
+Global___ChannelMessage: _TypeAlias = ChannelMessage  # noqa: Y015

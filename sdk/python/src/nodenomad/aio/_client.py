@@ -1,10 +1,11 @@
 """The public methods of the asyncio client."""
 
 import asyncio
+import builtins
 import inspect
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from .. import _feed, _kv, _lock, _pubsub
 from .._batch import BatchWriter
@@ -32,8 +33,6 @@ from ._runtime import AsyncioRuntime
 from ._stream import Stream, Subscription, Watch
 from ._transaction import Transaction
 
-T = TypeVar("T")
-
 
 class Client(Session[AsyncioRuntime]):
     """A connection to a cluster. `nodenomad.Client` documents the options and the details of each method.
@@ -59,7 +58,7 @@ class Client(Session[AsyncioRuntime]):
 
     async def get_many(
         self, keys: Iterable[Data], *, at: int | None = None, skip_renewal: bool = False, timeout: float | None = None
-    ) -> list[Row | None]:
+    ) -> builtins.list[Row | None]:
         """Returns the rows of up to 1,024 keys, in the order of the keys. Keys on disk are read from one snapshot."""
         return await _kv.get_many(self._retrier, keys, at, skip_renewal, timeout)
 
@@ -138,7 +137,9 @@ class Client(Session[AsyncioRuntime]):
         """Atomically executes `then` if all conditions hold, and `otherwise` if not. A branch can use a key once."""
         return await _kv.txn(self._retrier, conditions, then, otherwise, timeout)
 
-    async def transaction(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None) -> T:
+    async def transaction[T](
+        self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None
+    ) -> T:
         """Runs an async function as a serializable transaction, again after each conflict, and returns its result.
 
         A cancellation of the function writes nothing. After a cancellation of the commit, all writes take effect or

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from .._lease import Keeper
 from .._lock import BaseLock, Grant
@@ -43,10 +43,7 @@ class Lock(BaseLock, Lease):
         await self._grant.proclaim(value, timeout)
 
 
-L = TypeVar("L", bound=Lease)
-
-
-class Pending(Generic[L]):
+class Pending[L: Lease]:
     """A lease that `await` or `async with` obtains. The end of the block releases it."""
 
     def __init__(self, obtain: Callable[[], Coroutine[Any, Any, L]]) -> None:

@@ -5,18 +5,17 @@ import contextlib
 import contextvars
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import grpc
 import grpc.aio
+from google.protobuf.message import Message
 
 from .._errors import AttemptError, ClosedError
-from .._runtime import ChannelOptions, Metadata, Method, Request, Response, Runtime, Trailers, supervise, target
-
-T = TypeVar("T")
+from .._runtime import ChannelOptions, Metadata, Method, Runtime, Serializable, Trailers, supervise, target
 
 
-async def _complete(address: str, rpc: Awaitable[T]) -> T:
+async def _complete[T](address: str, rpc: Awaitable[T]) -> T:
     """Awaits an RPC, and raises `CancelledError` only if the calling task was cancelled.
 
     The library also raises that error when the RPC's channel is closed, and can turn a cancellation into a status.
@@ -37,8 +36,8 @@ async def _complete(address: str, rpc: Awaitable[T]) -> T:
         raise AttemptError.from_grpc(address, error) from None
 
 
-class _Reader(Generic[T]):
-    def __init__(self, address: str, rpc: "grpc.aio.UnaryStreamCall[Any, T]") -> None:
+class _Reader[T]:
+    def __init__(self, address: str, rpc: grpc.aio.UnaryStreamCall[Any, T]) -> None:
         self._address = address
         self._rpc = rpc
         self._responses: AsyncIterator[T] = aiter(rpc)
@@ -57,7 +56,7 @@ class _Reader(Generic[T]):
 class _Channel:
     """Creates the library's channel at the first RPC, so that a client can be created before its event loop."""
 
-    def __init__(self, runtime: "AsyncioRuntime", address: str, create: Callable[[], grpc.aio.Channel]) -> None:
+    def __init__(self, runtime: AsyncioRuntime, address: str, create: Callable[[], grpc.aio.Channel]) -> None:
         self._runtime = runtime
         self._address = address
         self._create = create
@@ -66,7 +65,7 @@ class _Channel:
         self._streams: weakref.WeakSet[_Reader[Any]] = weakref.WeakSet()
         self._closed = False
 
-    async def call(
+    async def call[Request: Serializable, Response: Message](
         self,
         method: Method[Request, Response],
         request: Request,
@@ -83,7 +82,7 @@ class _Channel:
             on_trailers(trailers or ())
         return response
 
-    def stream(
+    def stream[Request: Serializable, Response: Message](
         self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
     ) -> _Reader[Response]:
         stub = self._open().unary_stream(method.path, method.serialize, method.parse)
@@ -123,10 +122,10 @@ class _Signal:
         return self._event.is_set()
 
 
-class _Shield(Generic[T]):
+class _Shield[T]:
     """Runs the function in a task, which keeps its result until a caller has taken it."""
 
-    def __init__(self, runtime: "AsyncioRuntime", function: Callable[[], Awaitable[T]]) -> None:
+    def __init__(self, runtime: AsyncioRuntime, function: Callable[[], Awaitable[T]]) -> None:
         self._runtime = runtime
         self._function = function
         self._task: asyncio.Task[T] | None = None
@@ -173,7 +172,7 @@ class AsyncioRuntime(Runtime):
     def signal(self) -> _Signal:
         return _Signal()
 
-    def shield(self, function: Callable[[], Awaitable[T]]) -> _Shield[T]:
+    def shield[T](self, function: Callable[[], Awaitable[T]]) -> _Shield[T]:
         return _Shield(self, function)
 
     def spawn(self, name: str, function: Callable[[], Awaitable[None]]) -> None:
@@ -197,7 +196,7 @@ class AsyncioRuntime(Runtime):
         if loop is not self._loop:
             raise ClosedError("the client belongs to another event loop", hint="create a client in each event loop")
 
-    def start(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a task that ends by itself once the client is closed."""
         task = asyncio.create_task(coroutine)
         self._tasks[task] = False

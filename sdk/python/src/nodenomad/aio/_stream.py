@@ -5,17 +5,15 @@ the stream.
 """
 
 from collections.abc import Generator, Iterator
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from .._pubsub import Gap, Message, SubscriptionCursor
 from .._runtime import Runtime
 from .._stream import Cursor
 from .._watch import Event, WatchCursor
 
-T = TypeVar("T")
 
-
-class Stream(Generic[T]):
+class Stream[T]:
     """An asynchronous iterator for one task at a time. A cancelled read loses nothing: the next read continues it.
 
     To stop early, use `async with` or `close`. A stream that the application drops is also closed.

@@ -6,7 +6,6 @@ process ends.
 """
 
 import contextlib
-import ctypes
 import os
 import subprocess
 from collections.abc import Iterator
@@ -14,17 +13,10 @@ from dataclasses import dataclass
 
 from local_cluster import Network
 
-CLONE_NEWNET = 0x4000_0000
 # The namespace of the calling thread.
 CURRENT = "/proc/thread-self/ns/net"
 SUBNET = "10.77.0"
 CLIENT_HOST = f"{SUBNET}.254"
-
-
-def call_libc(function: str, *args: int) -> None:
-    """Python has `os.setns` and `os.unshare` only from version 3.12."""
-    if getattr(ctypes.CDLL(None, use_errno=True), function)(*args) != 0:
-        raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
 
 
 @contextlib.contextmanager
@@ -32,13 +24,13 @@ def inside(namespace: int | None) -> Iterator[None]:
     """Moves the calling thread into the namespace with this file descriptor, or into a new one."""
     with open(CURRENT, "rb") as previous:
         if namespace is None:
-            call_libc("unshare", CLONE_NEWNET)
+            os.unshare(os.CLONE_NEWNET)
         else:
-            call_libc("setns", namespace, CLONE_NEWNET)
+            os.setns(namespace, os.CLONE_NEWNET)
         try:
             yield
         finally:
-            call_libc("setns", previous.fileno(), CLONE_NEWNET)
+            os.setns(previous.fileno(), os.CLONE_NEWNET)
 
 
 def ip(*commands: str) -> None:

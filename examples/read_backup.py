@@ -5,8 +5,8 @@
 
 Prints each row of the backup as a line of JSON. Without BACKUP, reads the newest backup and applies all changes that
 were logged after it. A key or value that is not valid UTF-8 is printed in base64, in a field whose name ends in
-`_base64`. Encrypted backups are not supported. Needs Python 3.14, or the package `zstandard` from PyPI. The script
-verifies the checksum of every block, which takes about one second per 6 MB.
+`_base64`. Encrypted backups are not supported. Needs Python 3.15 or later. The script verifies the checksum of every
+block, which takes about one second per 6 MB.
 """
 
 import base64
@@ -14,24 +14,12 @@ import json
 import signal
 import struct
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from compression import zstd
 from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
-
-def find_decompressor() -> Callable[[bytes], bytes]:
-    try:
-        from compression import zstd
-
-        return zstd.decompress
-    except ImportError:
-        import zstandard
-
-        return zstandard.ZstdDecompressor().decompress
-
-
-decompress = find_decompressor()
 FORMAT_VERSION = 1
 KINDS = ["value", "collection", "page"]
 FIRST_DATABASE = 16
@@ -110,7 +98,7 @@ def read_chunk(path: Path) -> Iterator[Row]:
             content = file.read(length)
             if crc32c(content) != checksum:
                 raise ValueError(f"{path} is corrupt: checksum mismatch")
-            yield from Block(decompress(content)).rows()
+            yield from Block(zstd.decompress(content)).rows()
 
 
 def read_part(chunks: list[Path]) -> Iterator[Row]:

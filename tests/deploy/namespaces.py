@@ -13,7 +13,6 @@ The namespaces have no names, and the bridge has a namespace of its own. The mac
 runs cannot collide, and nothing is left behind if the tests are killed.
 """
 
-import ctypes
 import http.client
 import os
 import shutil
@@ -32,7 +31,6 @@ Command = Sequence[str | Path]
 
 # RFC 2544 reserves this range for tests.
 _SUBNET = "198.18.0"
-_CLONE_NEWNET = 0x40000000
 _PATH = f"{os.environ['PATH']}:/usr/sbin:/sbin"
 # It is started after a command's own `PATH` has been set.
 _UNSHARE = shutil.which("unshare") or "unshare"
@@ -113,7 +111,7 @@ class Host:
     """
 
     def __init__(
-        self, network: "Network", names: Sequence[str], address: str, directory: Path, root: Path | None
+        self, network: Network, names: Sequence[str], address: str, directory: Path, root: Path | None
     ) -> None:
         self.name = names[0]
         self.names = names
@@ -165,11 +163,11 @@ class Host:
     def entered(self) -> Iterator[None]:
         """Sockets that this thread creates in the block belong to this host. Use addresses there, not names."""
         with open("/proc/thread-self/ns/net") as outside, open(f"/proc/{self._namespaces.pid}/ns/net") as inside:
-            _enter_network(inside.fileno())
+            os.setns(inside.fileno(), os.CLONE_NEWNET)
             try:
                 yield
             finally:
-                _enter_network(outside.fileno())
+                os.setns(outside.fileno(), os.CLONE_NEWNET)
 
     def http_get(self, name: str, port: int, path: str) -> tuple[int, str]:
         """Sends a plaintext request from this host to the host `name`. The status is 0 if there is no response."""
@@ -264,9 +262,3 @@ class Network:
 
 def _port(host: Host) -> str:
     return f"port{host.address.rpartition('.')[2]}"
-
-
-def _enter_network(descriptor: int) -> None:
-    # `os.setns` needs Python 3.12.
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, _CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "cannot enter a network namespace")

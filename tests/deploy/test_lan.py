@@ -15,7 +15,7 @@ class Node:
             [nomad, "serve", "--data", data, "--peers=lan", "--no-context", "--memory=1GiB", *options]
         )
 
-    def ready(self) -> "Node":
+    def ready(self) -> Node:
         self.process.wait_until((self.data / "node.json").exists, f"{self.data.name} is ready")
         return self
 

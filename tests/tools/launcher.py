@@ -9,9 +9,7 @@ import tomllib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 IS_FULL_SCALE = bool(os.environ.get("NODENOMAD_FULL_SCALE"))
 # Seconds. Only a failing test waits this long. A node creates its first shards one by one.
@@ -28,7 +26,7 @@ def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
         return int(probe.getsockname()[1])
 
 
-def wait_until(what: str, reached: Callable[[], T], timeout: float = TIMEOUT, interval: float = 0.2) -> T:
+def wait_until[T](what: str, reached: Callable[[], T], timeout: float = TIMEOUT, interval: float = 0.2) -> T:
     """Returns the first result that is true. A `ClusterError` counts as false."""
     deadline = time.monotonic() + timeout
     last_error = ""

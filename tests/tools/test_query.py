@@ -218,6 +218,6 @@ def test_random_queries_agree_with_sqlite(cluster: Cluster, sqlite: sqlite3.Conn
             ours, theirs = sorted(ours, key=sort_key), sorted(theirs, key=sort_key)
         assert len(ours) == len(theirs), query
         for our_row, their_row in zip(ours, theirs, strict=True):
-            assert all(map(is_close, our_row, their_row)), (our_row, their_row, query)
+            assert all(map(is_close, our_row, their_row, strict=True)), (our_row, their_row, query)
         large += len(ours) > 1024
     assert large > QUERIES // 20, "too few results were larger than a page"

@@ -27,7 +27,7 @@ class Client:
     address: str
     headers: Mapping[str, str] = field(default_factory=dict)
 
-    def with_headers(self, headers: Mapping[str, str]) -> "Client":
+    def with_headers(self, headers: Mapping[str, str]) -> Client:
         return replace(self, headers={**self.headers, **headers})
 
     def request(self, method: str, target: str, body: bytes | None = None) -> Response:

@@ -11,6 +11,9 @@
   <groupId>nodenomad</groupId>
   <artifactId>spring-session-test</artifactId>
   <version>1</version>
+  <properties>
+    <java.version>25</java.version>
+  </properties>
   <dependencies>
     <dependency>
       <groupId>org.springframework.boot</groupId>

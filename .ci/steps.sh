@@ -72,12 +72,12 @@ tool() {
     }
 }
 
-# Installs Zstandard, a linter and a type checker for the Python backup reader in `examples/`, which a test runs.
+# Installs a linter and a type checker for Python.
 python_tools() {
     [[ ! -x $tools/python/bin/mypy ]] || return 0
     python3 -m venv "$tools/python" &&
-        "$tools/python/bin/pip" install --quiet --disable-pip-version-check zstandard ruff==0.17.8 mypy==2.5.0 && return
-    echo 'skipped: Python with zstandard, ruff and mypy cannot be installed'
+        "$tools/python/bin/pip" install --quiet --disable-pip-version-check ruff==0.17.9 mypy==2.5.0 && return
+    echo 'skipped: ruff and mypy cannot be installed'
     return 1
 }
 

@@ -17,7 +17,7 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use serde_json::{Map, Value, json};
 
-const ZSTANDARD: &str = "try: import compression.zstd\nexcept ImportError: import zstandard";
+const ZSTANDARD: &str = "import compression.zstd";
 
 /// Returns the ID and the rows of each backup in the folder, in the Python reader's output format.
 async fn expected(folder: &str) -> Vec<(String, Vec<Value>)> {

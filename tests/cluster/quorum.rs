@@ -49,7 +49,7 @@ fn a_node_that_knows_of_no_leader_is_ready() {
             (state.vote.expect("the replica has voted"), state.last.expect("the replica has a log"));
         let vote = vote_from_wire(&Vote { term: vote.term + 1, committed: false, ..vote });
         let last_log_id = Some(log_id(last.term, last.index));
-        let request = VoteRequest { vote, last_log_id, leadership_transfer_from: Some(meta.group.vote()) };
+        let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
         meta.group.handle_vote_request(request, false, false).await.unwrap();
         let has_no_leader = || async { meta.group.leadership().node.is_none() };
         world.until("the node knows no leader", Duration::from_secs(5), has_no_leader).await;

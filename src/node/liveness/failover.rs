@@ -103,7 +103,7 @@ impl Failover {
         pre_vote: bool,
         leader_alive: bool,
     ) -> Result<VoteResponse<Types>, String> {
-        if pre_vote && request.leadership_transfer_from.is_some() {
+        if pre_vote && request.leadership_transfer {
             let response =
                 group.handle_early_ballot(&request, self.probe_leader(group), self.wants_to_lead(group));
             if !response.vote_granted {
@@ -111,10 +111,8 @@ impl Failover {
             }
             return Ok(response);
         }
-        if !pre_vote && self.suspects_leader(group) {
-            // This makes openraft skip its lease, and no other check.
-            request.leadership_transfer_from = Some(group.vote());
-        }
+        // The flag makes openraft skip its lease, and no other check.
+        request.leadership_transfer |= !pre_vote && self.suspects_leader(group);
         group.handle_vote_request(request, pre_vote, leader_alive).await
     }
 

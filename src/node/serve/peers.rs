@@ -10,7 +10,6 @@ use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::rpc::FrameStream;
 use nodenomad_net::scheduler::WorkClass;
 use nodenomad_net::transport::Connection;
-use nodenomad_net::wire::append_reply::Body;
 use nodenomad_net::wire::{self, LinkReply, LinkRequest, PeerFailure, PeerFailureCode};
 use nodenomad_replication::raft::group::{AppendError, ConfirmError};
 use nodenomad_replication::raft::snapshot;
@@ -20,7 +19,7 @@ use nodenomad_replication::raft::types::{
 };
 use nodenomad_replication::replica::{Replica, VOTE_CHECK_MAX_BYTES};
 use nodenomad_replication::shards::CHILD_WAIT_TIMEOUT;
-use openraft::raft::{AppendEntriesRequest, AppendError as Rejection, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -63,10 +62,19 @@ impl NodeRequestHandler {
     /// Returns an `AppendReply`, and an `AppendTiming` if entries were written. `body` is `None` if it was compressed
     /// and is malformed.
     pub(super) async fn append(&self, body: Option<Bytes>) -> Bytes {
+        use wire::append_reply::Body;
         let message = body.and_then(|body| wire::Append::decode(body).ok());
         let received = message.as_ref().filter(|message| !message.entries.is_empty()).map(|_| Instant::now());
         let mut respond_at = None;
-        let body = self.try_append(message, &mut respond_at).await.unwrap_or_else(Body::Failure);
+        let body = match self.try_append(message, &mut respond_at).await {
+            Ok(AppendEntriesResponse::Success) => Body::Success(true),
+            Ok(AppendEntriesResponse::PartialSuccess(up_to)) => {
+                Body::Partial(wire::PartialSuccess { up_to: up_to.as_ref().map(log_id_to_wire) })
+            }
+            Ok(AppendEntriesResponse::Conflict) => Body::Conflict(true),
+            Ok(AppendEntriesResponse::HigherVote(vote)) => Body::HigherVote(vote_to_wire(&vote)),
+            Err(failure) => Body::Failure(failure),
+        };
         let took = received.filter(|_| matches!(body, Body::Success(_))).map(|received| received.elapsed());
         // Backpressure begins after the measurement, because it says nothing about the disk.
         if let Some(at) = respond_at.filter(|_| took.is_some()) {
@@ -84,7 +92,7 @@ impl NodeRequestHandler {
         &self,
         message: Option<wire::Append>,
         respond_at: &mut Option<Instant>,
-    ) -> Result<Body, Refused> {
+    ) -> Result<AppendEntriesResponse<nodenomad_replication::raft::types::Types>, Refused> {
         let message = message.ok_or_else(|| self.malformed("cannot be decoded"))?;
         let replica = self.wait_for_replica(message.shard, message.replica).await?;
         // The sender's clock is at or above every timestamp that it sends.
@@ -100,17 +108,11 @@ impl NodeRequestHandler {
         };
         let wait = replica.group.throttle_append(&request.entries);
         *respond_at = (!wait.is_zero()).then(|| Instant::now() + wait);
-        let last = request.last_log_id();
-        match replica.group.handle_append(request).await {
-            Ok(Ok(matched)) if matched >= last => Ok(Body::Success(true)),
-            Ok(Ok(matched)) => {
-                Ok(Body::Partial(wire::PartialSuccess { up_to: matched.as_ref().map(log_id_to_wire) }))
-            }
-            Ok(Err(Rejection::Conflict { .. })) => Ok(Body::Conflict(true)),
-            Ok(Err(Rejection::HigherVote(vote))) => Ok(Body::HigherVote(vote_to_wire(&vote))),
-            Err(error @ AppendError::NoSpace(_)) => Err(refused(PeerFailureCode::PeerFull, error)),
-            Err(error @ AppendError::Stopped(_)) => Err(refused(PeerFailureCode::PeerFailed, error)),
-        }
+        let response = replica.group.handle_append(request).await;
+        response.map_err(|error| match error {
+            AppendError::NoSpace(_) => refused(PeerFailureCode::PeerFull, error),
+            AppendError::Stopped(_) => refused(PeerFailureCode::PeerFailed, error),
+        })
     }
 
     pub(super) async fn vote_request(&self, body: Bytes) -> wire::BallotReply {
@@ -125,8 +127,7 @@ impl NodeRequestHandler {
         let request = VoteRequest {
             vote: message.vote.as_ref().map(vote_from_wire).ok_or_else(|| self.malformed("missing vote"))?,
             last_log_id: message.last.as_ref().map(log_id_from_wire),
-            // No read depends on the lease, so it does not matter which leader has authorized the transfer.
-            leadership_transfer_from: message.leadership_transfer.then(|| replica.group.vote()),
+            leadership_transfer: message.leadership_transfer,
         };
         let leader_alive =
             replica.group.leadership().node.is_some_and(|leader| self.heartbeats.is_alive(leader));

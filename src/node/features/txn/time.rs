@@ -28,9 +28,9 @@
 //! This is sufficient even if all maps are stale. Suppose that a shard has voters A according to the
 //! requester's map, that they changed to B, and that a majority of B acknowledged a write before the request.
 //!
-//! - By then, the change from A to B was committed by a quorum that overlaps every majority of A. So at
-//!   least one responding member of A has the change in its log. Either that member reports the change, or
-//!   its map contains the change and is newer than the requester's.
+//! - By then, the change from A to B was in the logs of a majority of A (joint consensus). So at least one
+//!   responding member of A has the change in its log. Either that member reports the change, or its map
+//!   contains the change and is newer than the requester's.
 //! - The round therefore also needs a majority of B. One of those members has appended the write or, if the
 //!   voters changed again, knows of that change. The argument repeats until no member knows of a further
 //!   change.

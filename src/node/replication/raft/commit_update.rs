@@ -133,7 +133,7 @@ impl<S: Stream<Item = Request> + Unpin> Coalescer<S> {
             let Some(request) = received else {
                 return self.delayed.take().map(|(request, _)| (request, self));
             };
-            let (is_commit_update, last) = (self.is_commit_update(&request), request.last_log_id());
+            let (is_commit_update, last) = (self.is_commit_update(&request), last_log_id(&request));
             let committed = request.leader_commit.map_or(0, |id| id.index);
             let last_entry = request.entries.last().map(|entry| entry.log_id.index);
             self.overlapping = last_entry.filter(|index| *index > committed + 1);
@@ -162,6 +162,11 @@ impl<S: Stream<Item = Request> + Unpin> Coalescer<S> {
     }
 }
 
+/// The position up to which the follower's log matches after this request.
+pub fn last_log_id(request: &Request) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
@@ -186,7 +191,7 @@ mod tests {
     fn indexes(request: Option<NumberedRequest>) -> (u64, u64, u64) {
         let request = request.expect("the stream is still open").request;
         let index = |id: Option<LogId>| id.expect("the log id is set").index;
-        (index(request.prev_log_id), index(request.last_log_id()), index(request.leader_commit))
+        (index(request.prev_log_id), index(last_log_id(&request)), index(request.leader_commit))
     }
 
     type Channel = (mpsc::UnboundedSender<Request>, std::pin::Pin<Box<dyn Stream<Item = NumberedRequest>>>);

@@ -17,8 +17,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use prost::Message;
 use tokio::sync::watch;
@@ -49,8 +49,7 @@ use super::snapshot::{SnapshotSender, SnapshotTarget};
 use super::state_machine::SnapshotSource;
 use super::transfers::OutgoingTransfers;
 use super::types::{
-    LogId, MemberNode, Types, Vote, encode_entry, log_id_from_wire, log_id_to_wire, vote_from_wire,
-    vote_to_wire,
+    MemberNode, Types, Vote, encode_entry, log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire,
 };
 
 /// The timeout of a vote request or a leadership transfer request.
@@ -211,7 +210,7 @@ impl ReplicaConnection {
             replica: self.replica,
             vote: Some(vote_to_wire(&request.vote)),
             last: request.last_log_id.as_ref().map(log_id_to_wire),
-            leadership_transfer: request.leadership_transfer_from.is_some(),
+            leadership_transfer: request.leadership_transfer,
             pre_vote,
         };
         let body = Bytes::from(message.encode_to_vec());
@@ -241,23 +240,17 @@ fn is_disk_full(reply: &wire::AppendReply) -> bool {
     failure.code() == wire::PeerFailureCode::PeerFull
 }
 
-/// Interprets the reply to an append that follows the entry `previous` and ends at `last`.
-fn append_result(
-    reply: wire::AppendReply,
-    previous: Option<LogId>,
-    last: Option<LogId>,
-) -> Result<AppendResult<Types>, RpcFailure> {
-    use wire::append_reply::Body;
+fn append_response(reply: wire::AppendReply) -> Result<AppendEntriesResponse<Types>, RpcFailure> {
     match reply.body.ok_or_else(|| unreachable("the append response is empty"))? {
-        Body::Success(_) => Ok(Ok(last)),
-        Body::Partial(partial) => Ok(Ok(partial.up_to.as_ref().map(log_id_from_wire))),
-        Body::Conflict(_) => {
-            let log_id =
-                previous.ok_or_else(|| unreachable("a conflict was reported at the start of the log"))?;
-            Ok(Err(AppendError::Conflict { log_id, hint: None }))
+        wire::append_reply::Body::Success(_) => Ok(AppendEntriesResponse::Success),
+        wire::append_reply::Body::Partial(partial) => {
+            Ok(AppendEntriesResponse::PartialSuccess(partial.up_to.as_ref().map(log_id_from_wire)))
         }
-        Body::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote_from_wire(&vote)))),
-        Body::Failure(failure) => Err(peer_failure(failure)),
+        wire::append_reply::Body::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
+        wire::append_reply::Body::HigherVote(vote) => {
+            Ok(AppendEntriesResponse::HigherVote(vote_from_wire(&vote)))
+        }
+        wire::append_reply::Body::Failure(failure) => Err(peer_failure(failure)),
     }
 }
 
@@ -268,16 +261,15 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendResult<Types>, RpcFailure> {
-        let reply = self.append(self.encode(&request), self.class, option.hard_ttl()).await?;
-        append_result(decode(reply)?, request.prev_log_id, request.last_log_id())
+    ) -> Result<AppendEntriesResponse<Types>, RpcFailure> {
+        append_response(decode(self.append(self.encode(&request), self.class, option.hard_ttl()).await?)?)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RpcFailure>>, RpcFailure>>
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RpcFailure>>, RpcFailure>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -294,7 +286,7 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
             },
         );
         let appends = admitted.map(move |(admitted, commit_update::NumberedRequest { number, request })| {
-            let (previous, last) = (request.prev_log_id, request.last_log_id());
+            let (previous, last) = (request.prev_log_id, commit_update::last_log_id(&request));
             let entries = request.entries.len() as u64;
             let body = connection.encode(&request);
             let mut route = router.choose(body.len(), admitted == Ok(true));
@@ -306,12 +298,7 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
             }
             let is_large = route.class == Class::Bulk || body.len() > INLINE_MAX_BYTES;
             let parts = 1 + (body.len() / APPEND_TIMEOUT_BYTES) as u32;
-            let timeout = match route.class {
-                // openraft sends no further heartbeat until this one has ended.
-                Class::Control => option.hard_ttl(),
-                _ if is_large => LARGE_APPEND_TIMEOUT,
-                _ => APPEND_TIMEOUT * parts,
-            };
+            let timeout = if is_large { LARGE_APPEND_TIMEOUT } else { APPEND_TIMEOUT * parts };
             let sent = admitted.map(|_| connection.append(body, route.class, timeout));
             let (counts, backoff, replica) =
                 (connection.network.counts.clone(), connection.backoff.clone(), connection.replica);
@@ -334,7 +321,7 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
                     Ok(_) => backoff.reset(),
                     Err(_) => {}
                 }
-                let answer = reply.and_then(|reply| append_result(reply, previous, last));
+                let answer = reply.and_then(append_response);
                 match &answer {
                     Ok(_) => counts.append_seconds.observe_time(begin.elapsed()),
                     Err(error) => {
@@ -344,7 +331,7 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
                 }
                 answer
             };
-            Append { number, last, route, answer }
+            Append { number, previous, last, route, answer }
         });
         // The backoff is part of the stream, so dropping the stream cancels it.
         let pause = once(connection.backoff.clone().wait()).filter_map(|()| ready(None));

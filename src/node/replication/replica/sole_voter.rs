@@ -55,7 +55,7 @@
 //! every voter change goes through `Replica::change_voters`.
 //!
 //! This is why a committed membership is not enough, and an entry of the current term is required. In a power
-//! failure this replica may lose a new membership that a learner has already received. That learner then
+//! failure this replica may lose a joint membership that a learner has already received. That learner then
 //! requests votes. If this replica had written nothing since, it would grant its vote and become a follower
 //! while the marker still exists.
 //!

@@ -148,7 +148,7 @@ impl Group {
         let own_rank = if wants_to_lead && self.can_lead() { rank(self.replica.0) } else { None };
         let own = Standing { log: self.last_entry(), rank: own_rank };
         let other = Standing { log: log_of(request), rank: rank(candidate) };
-        let vote = self.vote();
+        let vote = self.core.with_metrics(|metrics| metrics.vote);
         let vote_granted = suspects_leader
             && request.vote.leader_id.term > vote.leader_id.term
             && other > own
@@ -191,7 +191,7 @@ impl Group {
         let request = VoteRequest::<Types> {
             vote: Vote::new(term + 1, own),
             last_log_id: self.last_entry().map(|(term, index)| log_id(term, index)),
-            leadership_transfer_from: Some(self.vote()),
+            leadership_transfer: true,
         };
         let mut ballots = FuturesUnordered::new();
         for (replica, member) in members.membership().nodes() {

@@ -432,9 +432,8 @@ impl Group {
         self.change(ChangeMembers::AddNodes(nodes), seen).await
     }
 
-    /// Makes exactly these replicas the voters: in one step if every old quorum overlaps every new one, and otherwise by
-    /// joint consensus. Former voters remain as learners. Call this only through
-    /// `Replica::change_voters`, which first updates the sole-voter marker.
+    /// Makes exactly these replicas the voters, by joint consensus. Former voters remain as learners. Call
+    /// this only through `Replica::change_voters`, which first updates the sole-voter marker.
     pub(crate) async fn change_voters(
         &self,
         voters: &[u64],
@@ -484,20 +483,15 @@ impl Group {
     pub async fn handle_append(
         &self,
         request: openraft::raft::AppendEntriesRequest<Types>,
-    ) -> Result<openraft::raft::AppendResult<Types>, AppendError> {
+    ) -> Result<openraft::raft::AppendEntriesResponse<Types>, AppendError> {
         self.record_leader_message();
         let _admitted = self.admit_entries(&request.entries)?;
         let core = self.core().await.map_err(AppendError::Stopped)?;
         let response = core.append_entries(request).await;
         let response = response.map_err(|error| AppendError::Stopped(error.to_string()));
-        // Wake only after the append: with an expired lease, waking would start an election.
+        // Wake only after the append: with an expired lease, the first tick would start an election.
         self.record_leader_contact();
         response
-    }
-
-    /// This replica's vote. A vote request that names it in `leadership_transfer_from` skips the leader's lease.
-    pub fn vote(&self) -> Vote {
-        self.core.with_metrics(|metrics| metrics.vote)
     }
 
     /// Handles a vote or pre-vote request. `leader_alive` means that the leader's node is reachable or is
@@ -511,11 +505,8 @@ impl Group {
     ) -> Result<openraft::raft::VoteResponse<Types>, String> {
         let is_admitted = self.admit_candidate(&request, pre_vote);
         if !is_admitted || self.wake_on_vote_request(leader_alive).await && pre_vote {
-            return Ok(openraft::raft::VoteResponse {
-                vote: self.vote(),
-                vote_granted: false,
-                last_log_id: None,
-            });
+            let vote = self.core.with_metrics(|metrics| metrics.vote);
+            return Ok(openraft::raft::VoteResponse { vote, vote_granted: false, last_log_id: None });
         }
         let core = self.core().await?;
         let response = match pre_vote {
@@ -629,7 +620,7 @@ mod tests {
 
     use super::*;
 
-    /// openraft checks that the interval and the skip total less than the election timeout.
+    /// openraft checks that the interval, the skip and one tick total less than the election timeout.
     #[test]
     fn skipped_heartbeat_never_outlasts_the_election_timeout() {
         assert_eq!(

@@ -119,8 +119,7 @@ impl CoreParts {
         let CoreParts { replica, network, log, .. } = self;
         let heartbeat_ms = network.heartbeat.interval_ms();
         self.heartbeat_ms.store(heartbeat_ms, Ordering::Relaxed);
-        let config =
-            Config { enable_tick: ticks, enable_elect: ticks, ..config(network.shard, leads, heartbeat_ms) };
+        let config = Config { enable_tick: ticks, ..config(network.shard, leads, heartbeat_ms) };
         let config = config.validate().expect("the heartbeat interval is below the election timeouts");
         let applied = self.applied.lock().clone().ok_or(Fatal::Stopped)?;
         let apply_lock = self.apply_lock.clone().lock_owned().await;
@@ -134,18 +133,10 @@ impl CoreParts {
         {
             tracing::warn!(%error, "cannot apply the committed entries of the meta shard");
         }
-        let raft = Raft::new(replica.0, Arc::new(config), network.clone(), log.clone(), machine).await;
-        let raft =
-            raft.map_err(|error| error.into_fatal().expect("tokio accepts the sizes of the queues"))?;
+        let raft = Raft::new(replica.0, Arc::new(config), network.clone(), log.clone(), machine).await?;
         let metrics = raft.metrics();
         Ok((Arc::new(raft), metrics))
     }
-}
-
-/// Enables or disables the *ticks* of a core, which are its heartbeat timer and its election timer.
-fn set_ticks(raft: &RunningCore, enabled: bool) {
-    raft.runtime_config().tick(enabled);
-    raft.runtime_config().elect(enabled);
 }
 
 impl RaftCore {
@@ -171,7 +162,7 @@ impl RaftCore {
     /// Enables or disables Raft ticks. Does nothing if the core is parked.
     pub fn set_ticks_enabled(&self, ticks: bool) {
         if let CoreState::Active { raft, .. } = &*self.state.read() {
-            set_ticks(raft, ticks);
+            raft.runtime_config().tick(ticks);
         }
     }
 
@@ -269,7 +260,7 @@ impl Group {
             Err(failure) => Err(failure.to_string()),
         })?;
         let leads = leader == Some(self.replica.0);
-        // Start without ticks: the lease expired long ago, so the core would start an election at once.
+        // Start without ticks: the lease expired long ago, so the first tick would start an election.
         let (raft, mut metrics) = core.parts.start(leads, false).await.map_err(|error| {
             let text = error.to_string();
             if let CoreState::Parked(last) = &mut *core.state.write() {
@@ -286,7 +277,7 @@ impl Group {
         if leads {
             sleep.record_use(Instant::now()); // the leader's first requests wake the followers
         }
-        set_ticks(&raft, sleep.ticks_enabled());
+        raft.runtime_config().tick(sleep.ticks_enabled());
         *core.state.write() = CoreState::Active { raft: raft.clone(), metrics };
         Ok(raft)
     }

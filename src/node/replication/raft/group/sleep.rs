@@ -12,8 +12,8 @@
 //! | asleep | off | any | leader: woken by a request, a vote request or a peer. Follower: woken by its leader, or starts waking on a vote request or a wake-up call |
 //! | waking (shown as `rousing`) | off | follower | awake when it hears from its leader, or when its wait ends |
 //!
-//! A waking follower waits for its leader before it enables ticks. Its lease expired long ago, so it would
-//! start an election at once.
+//! A waking follower waits for its leader before it enables ticks. Its lease expired long ago, so its first
+//! tick would start an election.
 //!
 //! ## Invariants and what guards each
 //!

@@ -34,7 +34,7 @@ use futures_util::future::ready;
 use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError};
-use openraft::raft::{AppendError, AppendResult};
+use openraft::raft::{AppendEntriesResponse, StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
@@ -64,6 +64,8 @@ pub type RpcFailure = RPCError<Types>;
 pub struct Append<F> {
     /// The sequence number of the request in its stream.
     pub number: u64,
+    /// The log id that precedes its entries.
+    pub previous: Option<LogId>,
     /// The position up to which the follower's log matches after this append.
     pub last: Option<LogId>,
     pub route: Route,
@@ -157,9 +159,9 @@ impl RequestEnds {
 pub fn send_in_order<F>(
     appends: impl Stream<Item = Append<F>> + Unpin,
     ends: RequestEnds,
-) -> impl Stream<Item = Result<AppendResult<Types>, RpcFailure>>
+) -> impl Stream<Item = Result<StreamAppendResult<Types>, RpcFailure>>
 where
-    F: Future<Output = Result<AppendResult<Types>, RpcFailure>>,
+    F: Future<Output = Result<AppendEntriesResponse<Types>, RpcFailure>>,
 {
     let permits = Arc::new(Semaphore::new(PERMITS));
     let take = move |taken: usize| permits.clone().acquire_many_owned(taken as u32);
@@ -176,11 +178,11 @@ where
     let sent = admitted.map(|(taken, append)| async move {
         let answer = append.answer.await;
         drop(taken);
-        (append.number, append.last, answer)
+        (append.number, append.previous, append.last, answer)
     });
     let mut confirmed = None;
-    sent.buffered(PERMITS).filter_map(move |(number, last, answer)| {
-        let result = answer.and_then(|response| check_order(&mut confirmed, response));
+    sent.buffered(PERMITS).filter_map(move |(number, previous, last, answer)| {
+        let result = answer.and_then(|response| interpret_response(&mut confirmed, previous, last, response));
         let is_delivered = match &result {
             Ok(Ok(_)) => ends.is_latest(number, last),
             _ => true,
@@ -190,19 +192,26 @@ where
     })
 }
 
-/// Fails if the follower reports a conflict at a position that it has already acknowledged, which `confirmed` tracks.
-fn check_order(
+/// Converts a response to the result for openraft, given the position that the follower acknowledged earlier.
+fn interpret_response(
     confirmed: &mut Option<LogId>,
-    response: AppendResult<Types>,
-) -> Result<AppendResult<Types>, RpcFailure> {
-    match &response {
-        Ok(matched) => *confirmed = *matched,
-        Err(AppendError::Conflict { log_id, .. }) if Some(*log_id) <= *confirmed => {
-            return Err(NetworkError::from_string("appends arrived out of order").into());
-        }
-        Err(_) => {}
+    previous: Option<LogId>,
+    last: Option<LogId>,
+    response: AppendEntriesResponse<Types>,
+) -> Result<StreamAppendResult<Types>, RpcFailure> {
+    match response {
+        AppendEntriesResponse::Success => *confirmed = last,
+        AppendEntriesResponse::PartialSuccess(up_to) => *confirmed = up_to,
+        AppendEntriesResponse::HigherVote(vote) => return Ok(Err(StreamAppendError::HigherVote(vote))),
+        AppendEntriesResponse::Conflict => match previous {
+            Some(previous) if Some(previous) > *confirmed => {
+                return Ok(Err(StreamAppendError::Conflict(previous)));
+            }
+            // The follower reports a conflict at a position that it has already acknowledged.
+            _ => return Err(NetworkError::from_string("appends arrived out of order").into()),
+        },
     }
-    Ok(response)
+    Ok(Ok(*confirmed))
 }
 
 #[cfg(test)]

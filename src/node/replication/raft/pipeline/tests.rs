@@ -18,7 +18,7 @@ struct Follower {
     arrived: Vec<u64>,
 }
 
-type Answer = LocalBoxFuture<'static, Result<AppendResult<Types>, RpcFailure>>;
+type Answer = LocalBoxFuture<'static, Result<AppendEntriesResponse<Types>, RpcFailure>>;
 type Answers = Vec<Option<oneshot::Sender<()>>>;
 
 const USUAL: Route = Route { class: Class::Append, permits: PERMITS / APPENDS_IN_FLIGHT };
@@ -35,6 +35,7 @@ fn appends(
         let follower = follower.clone();
         let append = Append {
             number: n,
+            previous: Some(log_id(1, n)),
             last: Some(log_id(1, n + 1)),
             route: if alone { Route::exclusive(others.class) } else { others },
             answer: async move {
@@ -42,7 +43,7 @@ fn appends(
                 follower.borrow_mut().in_flight.insert(n);
                 answered.await.expect("the test answers");
                 follower.borrow_mut().in_flight.remove(&n);
-                Ok(Ok(Some(log_id(1, n + 1))))
+                Ok(AppendEntriesResponse::Success)
             }
             .boxed_local(),
         };
@@ -126,11 +127,11 @@ fn large_appends_use_a_separate_connection_in_order() {
 #[test]
 fn response_is_withheld_if_a_later_request_ends_at_the_same_position() {
     let ends = RequestEnds::default();
-    let positions = [5, 5, 6].map(|last| log_id(1, last));
-    let appends = (1..).zip(positions).map(|(number, last)| {
+    let positions = [(4, 5), (5, 5), (5, 6)].map(|(previous, last)| (log_id(1, previous), log_id(1, last)));
+    let appends = (1..).zip(positions).map(|(number, (previous, last))| {
         ends.record(number, Some(last));
-        let answer = async move { Ok(Ok(Some(last))) };
-        Append { number, last: Some(last), route: USUAL, answer }
+        let answer = async { Ok(AppendEntriesResponse::Success) };
+        Append { number, previous: Some(previous), last: Some(last), route: USUAL, answer }
     });
     // All were made before any was answered.
     let appends: Vec<_> = appends.collect();
@@ -157,31 +158,35 @@ fn unsent_request_is_acknowledged_by_a_later_response() {
     assert!(ends.is_latest(3, at(6)));
 }
 
-fn conflict(confirmed: u64, previous: u64) -> Result<AppendResult<Types>, RpcFailure> {
-    let conflict = AppendError::Conflict { log_id: log_id(3, previous), hint: None };
-    check_order(&mut Some(log_id(3, confirmed)), Err(conflict))
+fn conflict(confirmed: u64, previous: Option<u64>) -> Result<StreamAppendResult<Types>, RpcFailure> {
+    let at = |index| log_id(3, index);
+    interpret_response(
+        &mut Some(at(confirmed)),
+        previous.map(at),
+        Some(at(99)),
+        AppendEntriesResponse::Conflict,
+    )
 }
 
 #[test]
 fn conflict_below_the_acknowledged_position_is_a_network_error() {
-    assert!(
-        matches!(conflict(7, 8), Ok(Err(AppendError::Conflict { log_id: at, .. })) if at == log_id(3, 8))
-    );
-    for previous in [1, 7] {
-        assert!(matches!(conflict(7, previous), Err(RPCError::Network(_))), "{previous}");
+    assert!(matches!(conflict(7, Some(8)), Ok(Err(StreamAppendError::Conflict(at))) if at == log_id(3, 8)));
+    for previous in [None, Some(1), Some(7)] {
+        assert!(matches!(conflict(7, previous), Err(RPCError::Network(_))), "{previous:?}");
     }
 }
 
 #[test]
 fn acknowledged_position_follows_the_responses() {
     let mut confirmed = None;
-    let (first, second) = (Some(log_id(3, 5)), Some(log_id(3, 9)));
-    let result = check_order(&mut confirmed, Ok(first));
-    assert_eq!((result.unwrap().unwrap(), confirmed), (first, first));
+    let (first, second, third) = (Some(log_id(3, 1)), Some(log_id(3, 5)), Some(log_id(3, 9)));
+    let results =
+        interpret_response(&mut confirmed, first, third, AppendEntriesResponse::PartialSuccess(second));
+    assert_eq!((results.unwrap().unwrap(), confirmed), (second, second));
     let vote = types::Vote::new(4, 2);
-    let result = check_order(&mut confirmed, Err(AppendError::HigherVote(vote)));
-    assert!(matches!(result, Ok(Err(AppendError::HigherVote(higher))) if higher == vote));
-    assert_eq!(confirmed, first);
-    let result = check_order(&mut confirmed, Ok(second));
-    assert_eq!((result.unwrap().unwrap(), confirmed), (second, second));
+    let results = interpret_response(&mut confirmed, second, third, AppendEntriesResponse::HigherVote(vote));
+    assert!(matches!(results, Ok(Err(StreamAppendError::HigherVote(higher))) if higher == vote));
+    assert_eq!(confirmed, second);
+    let results = interpret_response(&mut confirmed, second, third, AppendEntriesResponse::Success);
+    assert_eq!((results.unwrap().unwrap(), confirmed), (third, third));
 }

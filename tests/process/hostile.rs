@@ -41,8 +41,6 @@ const UNREAD_MAX_BYTES: u64 = 400 << 20;
 const CONNECTION_COUNT: usize = 1_000;
 /// The longest time that writes may take during a phase.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// When the proxy stops forwarding the dialers' packets. This is before the dialers time out.
-const SILENT_AFTER: Duration = Duration::from_secs(2);
 const ATTACKER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -131,17 +129,19 @@ async fn stalling_proxy(node: SocketAddr) -> SocketAddr {
     let at = front.local_addr().unwrap();
     tokio::spawn(async move {
         let (mut up, mut down) = ([0; 2048], [0; 2048]);
-        let (mut dialer, begin) = (None, Instant::now());
+        let (mut dialer, mut forwarded) = (None, std::collections::HashSet::new());
         loop {
             tokio::select! {
                 received = front.recv_from(&mut up) => {
                     let (bytes, from) = received.unwrap();
                     dialer = Some(from);
-                    // Also drop the close packet that the dialer sends when it gives up.
-                    if begin.elapsed() > SILENT_AFTER {
-                        continue;
+                    // Forward one Initial packet of each connection before its Retry and one after it, but not the
+                    // close packet that the dialer sends when it gives up.
+                    let source_id = &up[6 + usize::from(up[5])..];
+                    let token_at = 1 + usize::from(source_id[0]);
+                    if forwarded.insert((source_id[..token_at].to_vec(), source_id[token_at] > 0)) {
+                        let _ = back.send_to(&up[..bytes], node).await;
                     }
-                    let _ = back.send_to(&up[..bytes], node).await;
                 }
                 received = back.recv_from(&mut down) => {
                     let (bytes, _) = received.unwrap();

@@ -94,8 +94,8 @@ def main() -> None:
             systems[nomad] = [program, f"-context={cluster.plaintext_context()}"], cluster
         if options.etcd:
             etcd = Etcd(stack, options.etcd, LOOPBACK)
-            etcd.leader()
-            systems[etcd.name] = [program, f"-etcd={','.join(etcd.clients)}"], None
+            # Only the leader: a follower can refuse the second read of a transaction, for a revision that it lacks.
+            systems[etcd.name] = [program, f"-etcd={etcd.clients[etcd.leader()]}"], None
         for workload in options.workload or WORKLOADS:
             names = executables[-1:] if workload in ["addition", "sell-out"] else list(systems)
             runs: dict[str, Run] = {

@@ -87,8 +87,13 @@ fn check_batch(replica: &Replica, index: u64, epoch: u64, batch: &wire::Batch) {
         for operation in &write.operations {
             let key = Key::from_internal(operation.key.clone()).expect("a key");
             let found = replica.store.get(&key, Some(stamp)).ok().flatten();
+            // A transaction that has locked the key gets its timestamp from another shard, which can choose the same.
+            let is_own = |value: Option<&[u8]>| match &operation.change {
+                Some(wire::operation::Change::Put(put)) => value == Some(&put.value[..]),
+                _ => true,
+            };
             assert!(
-                found.is_none_or(|found| found.stamp != stamp),
+                found.is_none_or(|found| found.stamp != stamp || !is_own(found.value.as_deref())),
                 "epoch: entry {index} of {} has a write for epoch {} that took effect in epoch {epoch}",
                 replica.shard,
                 write.epoch

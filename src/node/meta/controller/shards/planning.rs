@@ -124,11 +124,18 @@ impl Controller {
         }
         // This comes first, because the reports name the old leader for a moment after a transfer.
         let mut moves = Vec::new();
-        for planned in plan.moves {
+        // A saturated leader takes a second to respond, so all are asked at once.
+        let mut checks = Vec::new();
+        for planned in &plan.moves {
+            checks.push(async move {
+                round.cluster.recoveries.contains_key(&planned.proposal.shard)
+                    || self.split_off_cold_half(&round.cluster.map, planned).await
+            });
+        }
+        let are_replaced = join_all(checks).await;
+        for (planned, is_replaced) in plan.moves.into_iter().zip(are_replaced) {
             let shard = planned.proposal.shard;
-            if round.cluster.recoveries.contains_key(&shard)
-                || self.split_off_cold_half(&round.cluster.map, &planned).await
-            {
+            if is_replaced {
                 plan.transfers.retain(|transfer| transfer.shard != shard);
             } else {
                 moves.push(planned);

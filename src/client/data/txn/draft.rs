@@ -219,19 +219,24 @@ impl Draft {
         }
         let ends: Vec<(Key, u64)> =
             rows.iter().filter_map(|(key, row)| Some((key.clone(), row.as_ref()?.expires_at_ms?))).collect();
-        for (key, change) in self.changes.range(query.range.start.clone()..) {
+        for (key, _) in self.changes.range(query.range.start.clone()..) {
             if !query.range.contains(key) {
                 break;
             }
-            let found = rows.remove(key).flatten();
-            rows.insert(key.clone(), apply_change(key, change, found)?);
+            rows.entry(key.clone()).or_insert(None);
         }
         let limit = query.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-        let existing = rows.into_iter().filter_map(|(key, row)| Some((key, row?)));
-        let shown: Vec<(Key, Row)> = match query.reverse {
-            false => existing.take(limit).collect(),
-            true => existing.rev().take(limit).collect(),
-        };
+        let mut shown: Vec<(Key, Row)> = Vec::new();
+        // A row beyond the limit may not have been fetched, so its addition must not be evaluated.
+        while shown.len() < limit {
+            let next = if query.reverse { rows.pop_last() } else { rows.pop_first() };
+            let Some((key, found)) = next else { break };
+            let row = match self.change(&key) {
+                Some(change) => apply_change(&key, change, found)?,
+                None => found,
+            };
+            shown.extend(row.map(|row| (key, row)));
+        }
         let seen = match (shown.last(), query.reverse) {
             // Rows beyond the last returned row are not part of the read set.
             (Some((last, _)), false) if shown.len() >= limit => {
@@ -436,6 +441,16 @@ mod tests {
         let last = RangeQuery { reverse: true, ..query("a", "z", Some(1)) };
         assert_eq!(shown(&draft.overlay(&last, stored()).unwrap()), "d=6");
         assert!(draft.spans.contains_key(&(key("d"), Some(key("z")))));
+    }
+
+    #[test]
+    fn a_range_ignores_an_addition_beyond_its_limit() {
+        let mut draft = Draft::at(Timestamp(9));
+        draft.add(key("m"), Increment::within(-1, 0..)).unwrap();
+        let first = query("a", "z", Some(1));
+        assert_eq!(shown(&draft.overlay(&first, vec![row("a", "1")]).unwrap()), "a=1");
+        assert_eq!(shown(&draft.overlay(&first, vec![row("m", "5")]).unwrap()), "m=4");
+        assert!(matches!(draft.overlay(&first, Vec::new()), Err(Cause::BoundExceeded { .. })));
     }
 
     #[test]

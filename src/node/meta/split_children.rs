@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub async fn follow(view: ClusterView, shards: Shards, disk_space: Arc<DiskSpace>, own: NodeId) {
     let split_applied = shards.split_notifier();
     loop {
-        let mut done = !view.current().map.cluster_id().is_empty();
+        let mut done = has_loaded_map(&view.current().map, own);
         for replica in shards.all().iter() {
             let Some((child, id)) = pending_child(&view.current().map, replica, own) else { continue };
             let _creating = shards.begin_creation(child);
@@ -67,10 +67,14 @@ async fn create_child(
 /// because it may have existed here and voted. Until this node has loaded the shard map, it cannot tell which
 /// replicas are retired, and creates none.
 fn pending_child(map: &ShardMap, parent: &Replica, own: NodeId) -> Option<(ShardId, ReplicaId)> {
-    map.node(own)?;
     let child_of = |state: &ShardState| {
         let split = state.birth.as_ref()?;
         Some((split.child.shard, split.replica_on(own)?))
     };
-    parent.store.state(child_of).filter(|(_, id)| !map.is_retired(*id))
+    parent.store.state(child_of).filter(|(_, id)| has_loaded_map(map, own) && !map.is_retired(*id))
+}
+
+/// A new replica of the meta shard replays its log, so a map can name the cluster but not yet this node.
+fn has_loaded_map(map: &ShardMap, own: NodeId) -> bool {
+    map.node(own).is_some()
 }

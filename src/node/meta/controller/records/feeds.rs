@@ -7,7 +7,8 @@ use nodenomad_model::jobs::history_cut::HistoryCut;
 use nodenomad_model::jobs::named_feed::{FEEDS_MAX, HeldHistory};
 use nodenomad_model::metadata::system::{Counter, SystemKey};
 use nodenomad_model::reason::{FEED_BROKEN, UNKNOWN_REQUEST, fill};
-use nodenomad_model::wire::FeedRecord;
+use nodenomad_model::shard::txn::range_of;
+use nodenomad_model::wire::{FeedRecord, Span};
 use nodenomad_net::wire::{AdminReply, FeedRequest, FeedStatus, ReplicaStatus, feed_request::Body};
 use prost::Message;
 
@@ -123,8 +124,13 @@ impl Controller {
         let (Some(hold), Some(term)) = (feed.hold(), self.metadata.leader_term()) else { return usage };
         let shards = hold.ranges.iter().flat_map(|keys| cluster.map.shards_in(keys));
         let shards: BTreeSet<u64> = shards.map(|shard| shard.id.0).collect();
+        // The parent of a split gives up its keys, and with them the hold, before the map says so.
+        let has_keys = |replica: &&ReplicaStatus| {
+            range_of(Span { start: replica.start.clone(), end: replica.end.clone() })
+                .is_ok_and(|range| hold.ranges.iter().any(|keys| !keys.intersection(&range).is_empty()))
+        };
         for node in self.reports.statuses(term) {
-            let own = || node.replicas.iter().filter(|replica| shards.contains(&replica.shard));
+            let own = || node.replicas.iter().filter(|it| shards.contains(&it.shard)).filter(has_keys);
             let is_oldest = |replica: &&ReplicaStatus| Timestamp(replica.watermark) >= hold.since.previous();
             usage.watermark = own().map(|it| Timestamp(it.watermark)).fold(usage.watermark, Timestamp::max);
             usage.held_bytes +=

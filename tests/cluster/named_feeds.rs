@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -151,6 +152,26 @@ fn an_absent_consumer_applies_every_change_exactly_once() {
             matches!(client.snapshot(first).get(b"order/1").await, Err(Error::TooOld(_)))
         };
         world.until("the history is released", LIMIT, is_released).await;
+    });
+}
+
+/// After a restart, a shard can serve before its node has replayed the metadata that holds a feed's position.
+#[test]
+fn history_is_kept_until_a_restarted_node_knows_the_holds() {
+    for_seeds("history_is_kept_until_a_restarted_node_knows_the_holds", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let may_lack_holds = world.machine(0).node().shards.parts().may_lack_holds.clone();
+        let first = client.put(b"order/1", "new").await.unwrap();
+        may_lack_holds.store(true, Ordering::Relaxed);
+        client.put(b"order/1", "paid").await.unwrap();
+        sleep(10 * MINUTE).await;
+        let is_released = || async {
+            client.put(b"order/2", "new").await.unwrap();
+            matches!(client.snapshot(first).get(b"order/1").await, Err(Error::TooOld(_)))
+        };
+        assert!(!is_released().await);
+        may_lack_holds.store(false, Ordering::Relaxed);
+        assert!(is_released().await);
     });
 }
 

@@ -170,7 +170,7 @@ impl UndoHold {
 }
 
 /// The most history that holds can make a shard keep.
-pub(crate) fn held_limit(live_bytes: u64) -> u64 {
+pub fn held_limit(live_bytes: u64) -> u64 {
     live_bytes.saturating_mul(HELD_MAX_TIMES).max(HELD_MAX_BYTES)
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nodenomad_model::clock::time::Timestamp;
-use nodenomad_model::metadata::backup::{Holds, ShardHistory};
+use nodenomad_model::metadata::backup::{Holds, ShardHistory, held_limit};
 use nodenomad_model::metadata::config::Settings;
 use nodenomad_model::shard::retention::{HISTORY_FREE_BYTES, retention_ms};
 use nodenomad_net::fault::{Bug, planted};
@@ -35,6 +35,12 @@ impl HistoryRetention {
     /// The timestamp up to which the history of `store` may be garbage-collected.
     pub fn watermark(&self, store: &Store, now_ms: u64) -> Timestamp {
         let stats = store.stats();
+        // Outdated holds protect nothing: they lack new feeds, and a position below the watermark counts as lost.
+        if self.may_lack_holds.load(Ordering::Relaxed)
+            && stats.history_min_bytes <= held_limit(stats.live_max_bytes)
+        {
+            return store.state(|state| state.watermark);
+        }
         self.limited_by_holds(store, &stats, self.without_holds(store, &stats, now_ms), now_ms)
     }
 

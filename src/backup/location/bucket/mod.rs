@@ -9,8 +9,8 @@
 //! a few seconds. Nothing here depends on conditional writes, because some servers accept the condition and
 //! ignore it.
 //!
-//! `object_store` panics on text that is invalid in a header or a URL. Variables are checked beforehand, but the replies
-//! of a credential service cannot be, so the location contains such panics ([`invalid_text`]).
+//! `object_store` can panic on text that is invalid in a header or a URL. Variables are checked beforehand, but the
+//! replies of a credential service cannot be, so the location contains such panics ([`invalid_text`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, AwsCredentialProvider, Checksum};
+use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig, StaticCredentialProvider};
 
@@ -176,7 +177,7 @@ fn refused(error: impl std::error::Error + 'static) -> BackendError {
     BackendError::Refused(FailureReason::from_root_cause(&error))
 }
 
-/// The error for a panic of `object_store`, whose message may quote a credential.
+/// The error for text that `object_store` rejects or panics on. Its own message may quote a credential.
 pub fn invalid_text() -> BackendError {
     let why =
         "a credential, a reply of the credential service or an AWS_* variable is not valid in a request";
@@ -220,6 +221,10 @@ fn listing_error(error: object_store::Error) -> BackendError {
 impl From<object_store::Error> for BackendError {
     fn from(error: object_store::Error) -> BackendError {
         let Some(failed) = causes(&error).find_map(|cause| cause.downcast_ref::<RequestError>()) else {
+            let mut http_errors = causes(&error).filter_map(|cause| cause.downcast_ref::<HttpError>());
+            if http_errors.any(|it| it.kind() == HttpErrorKind::InvalidRequest) {
+                return invalid_text();
+            }
             return BackendError::Unreachable(FailureReason::from_root_cause(&error));
         };
         let reason = FailureReason(failed.to_string());

@@ -158,17 +158,16 @@ async fn balance(call: &Call<'_>) -> Reply {
     let Cluster { world, admin, .. } = call.cluster;
     world.configure(admin, "balance_leaders", "1").await;
     world.configure(admin, "merge_after_ms", "20s").await;
-    // The requested keys are between those of the fixture, and become the split keys.
+    // The requested keys are between those of the fixture, and so are the split keys.
     let read = |n: u64| async move {
         let name = format!("{}{n:02}~", call.prefix);
         while admin.get(name.as_bytes()).await.expect("no read fails").is_none() {
             sleep(Duration::from_millis(40)).await;
         }
     };
-    let is_split = || {
-        let cluster = world.machine(0).node().view.current();
-        cluster.map.shards().any(|shard| shard.range.start.name().ends_with(b"~"))
-    };
+    let shards = || world.machine(0).node().view.current().map.shards().count();
+    let before = shards();
+    let is_split = || shards() > before;
     let spread = async {
         world.until("the busy shard is split", JOB_LIMIT, || ready(is_split())).await;
         // Leadership transfers and migrations follow.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{Client, CompactionOptions, Compare, CompareOp, GetOptions, Txn, TxnOp};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use crate::clients::{CONNECTIONS, collect, histogram, key};
 use crate::gateways::{self, System};

@@ -243,6 +243,7 @@ impl MigrationProgress {
         if !is_transferring(job) && self.observed_at.is_some() {
             return;
         }
+        let had_snapshot = self.skipped_bytes.is_some();
         // A swap moves only a vote, so there is nothing to copy.
         let (done, total) = if is_swap(job) { (0, 0) } else { self.count_bytes(target, reply) };
         let now = Instant::now();
@@ -251,8 +252,14 @@ impl MigrationProgress {
             (self.copy_rate, self.net_rate) = (MovingRate::default(), MovingRate::default());
         } else if let Some(last) = self.observed_at.filter(|_| migration.direction() != Direction::Paused) {
             let seconds = (now - last).as_secs_f64();
-            self.copy_rate.add(done.saturating_sub(self.bytes_done) as f64, seconds);
-            self.net_rate.add(left(self.bytes_done, self.bytes_total) - left(done, total), seconds);
+            let copied = done.saturating_sub(self.bytes_done) as f64;
+            self.copy_rate.add(copied, seconds);
+            // The total jumps when a snapshot replaces the log as its measure, which must not count as writes.
+            let gained = match had_snapshot == self.skipped_bytes.is_some() {
+                true => left(self.bytes_done, self.bytes_total) - left(done, total),
+                false => copied,
+            };
+            self.net_rate.add(gained, seconds);
         }
         (self.bytes_done, self.bytes_total, self.observed_at) = (done, total, Some(now));
         self.bytes_per_s = self.copy_rate.per_s() as u64;
@@ -369,6 +376,21 @@ mod tests {
             [observe(1000, 320, Some(320)), observe(1000, 320, Some(20))],
             [(1000, 1320), (1300, 1320)]
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_size_of_a_snapshot_does_not_count_as_writes() {
+        let mut seen = MigrationProgress::default();
+        watch(&mut seen, 1, (0, 0), &mut (0, 1000)).await;
+        let target = ReplicaRecord { replica: 9, ..ReplicaRecord::default() };
+        let migration = Migration { target: Some(target), ..Migration::default() };
+        for second in 1..=5 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            let sent = vec![SnapshotProgress { replica: 9, bytes: second << 20, file_bytes: 60 << 20 }];
+            let reply = PlacementReply { sent, ..PlacementReply::default() };
+            seen.update_copied(&JobRecord { add: Some(target), ..JobRecord::default() }, &migration, &reply);
+            assert!(seen.left_ms.abs_diff((60 - second) * 1000) < 100, "{} after {second} s", seen.left_ms);
+        }
     }
 
     #[tokio::test(start_paused = true)]

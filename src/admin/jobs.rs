@@ -188,6 +188,22 @@ impl Deletion {
         Ok(Deletion { range, keys, warnings, plan })
     }
 
+    /// The dry run of [`Deletion::run`]. `place` says where the keys are, as in `under /order/`.
+    pub async fn check(&self, client: &Client, place: &str) -> Result<Outcome, Error> {
+        let keys = self.keys.map_or("all keys".to_owned(), |keys| counted(keys, "key", "keys"));
+        let mut outcome = Outcome::new(format!("would delete {keys} {place}"), ());
+        if self.keys != Some(0) {
+            let checked = check(client, JobKind::Delete(Range::new(&self.range)), None).await;
+            outcome.warnings = checked.map_err(|error| Error::cluster("cannot delete the keys", error))?;
+        }
+        Ok(outcome.warn(self.warnings.clone()))
+    }
+
+    /// The prefixes of the graphs and views whose rows stay, escaped.
+    pub fn skipped(&self) -> Vec<String> {
+        self.plan.with_action(Action::Skip).map(|span| span.prefix.escape_ascii().to_string()).collect()
+    }
+
     /// Deletes the keys, and returns their number.
     pub async fn run(&self, client: &Client, options: &JobOptions<'_>) -> Result<Outcome<u64>, Error> {
         const FAILED: &str = "cannot delete the keys";

@@ -1,13 +1,19 @@
 //! Starts, lists and controls migrations. The cluster executes them, whether or not a caller waits.
 
 use nodenomad_client::{self as client, Client};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::jobs::job::migration::{self, MigrationRefusal, MoveRequest};
+use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::reports::state::MigrationState;
+use nodenomad_model::schedule::placement::Liveness;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::plan_get::What;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, PlanGet};
 use nodenomad_view::humanize::{format_duration, size};
 use nodenomad_view::migration::MigrationView;
+use nodenomad_view::{metadata, settings};
 
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
@@ -85,6 +91,29 @@ pub async fn propose_target(
     let (reply, _) = request.hint(hint).list("nomad shard ls").send(client).await?;
     let change = only(reply.plan.unwrap_or_default().changes, "target", "nomad node ls")?;
     Ok(Outcome::new(reply.sentences.join(" "), NodeId(change.to_node)))
+}
+
+/// The dry run of [`start`] for the meta shard, whose migration has no plan. It assumes that all nodes respond.
+pub async fn preview_vote(client: &Client, one: Move) -> Result<Outcome, Error> {
+    let Move { shard, from, to, force } = one;
+    let what = format!("cannot move {shard} to {to}");
+    let failed = |error| Error::cluster(&what, error);
+    let mut map = ShardMap::default();
+    for prefix in ["_/nodes/", "_/shards/"] {
+        for row in metadata::rows(client, prefix.as_bytes()).await.map_err(failed)? {
+            let Ok(key) = Key::from_internal(row.key) else { continue };
+            map.set(&key, Some(&row.value), Timestamp(row.stamp))
+                .map_err(|error| Error::new(ErrorKind::Internal, &what).because(error))?;
+        }
+    }
+    let settings = settings::fetch(client).await.map_err(failed)?;
+    let request = MoveRequest { shard, from, to, force, keep_p99_us: 0 };
+    if let Err(refusal) = migration::check(&map, &settings, &Liveness::default(), request) {
+        let is_missing = matches!(refusal, MigrationRefusal::NoNode(_));
+        let kind = if is_missing { ErrorKind::Missing } else { ErrorKind::Refused };
+        return Err(Error::new(kind, &what).because(refusal).hint(format!("nomad shard show {shard}")));
+    }
+    Ok(Outcome::new(format!("a vote of {shard} would move to {to}, which copies no data"), ()))
 }
 
 /// Starts a migration, which is throttled while p99 latency exceeds `keep_p99_us`. 0 uses the cluster's setting.

@@ -37,6 +37,11 @@ impl Request {
         Request { list: Some(list.into()), ..self }
     }
 
+    /// With true, the meta leader only checks the request.
+    pub fn dry_run(self, dry_run: bool) -> Request {
+        Request { body: self.body.or_dry_run(dry_run), ..self }
+    }
+
     /// Returns the response, and an outcome with the cluster's warnings, such as members that did not confirm a change.
     pub async fn send(self, client: &Client) -> Result<(AdminReply, Outcome), Error> {
         match client.admin(self.body.clone()).await {

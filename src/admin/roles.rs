@@ -52,6 +52,7 @@ pub async fn put(
     name: &str,
     definition: Definition,
     handover: Option<Handover>,
+    dry_run: bool,
 ) -> Result<Outcome<RoleView>, Error> {
     let Definition { rules, requests_per_s, replace } = definition;
     let what = format!("cannot create the role {name}");
@@ -61,6 +62,7 @@ pub async fn put(
         requests_per_s: requests_per_s.unwrap_or(0),
     };
     let sent = Request::access(Body::RolePut(RolePut { role: Some(role), replace, handover }), what)
+        .dry_run(dry_run)
         .send_access(client)
         .await;
     if let Err(error) = &sent

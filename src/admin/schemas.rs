@@ -5,6 +5,7 @@ use nodenomad_client::schema::{AppliedSchema, ApplyOptions, Impact, SchemaError,
 use nodenomad_client::{Client, Effects, Error};
 use nodenomad_model::jobs::data_job::wire::{ApplySchema, Migrate};
 use nodenomad_model::jobs::data_job::{JobKind, JobStatus};
+use nodenomad_view::escape;
 use nodenomad_view::humanize::counted;
 
 use super::jobs::{self, JobOptions};
@@ -67,14 +68,53 @@ pub async fn preview(
     Ok(describe(AppliedSchema { schema: plan.next, changes: plan.changes, is_new_version }, "would be at"))
 }
 
-/// Removes a schema with its indexes and versions.
-pub async fn remove(client: &Client, name: &str, job: &JobOptions<'_>) -> Result<Outcome, SchemaError> {
+/// The dry run of [`remove`]. Returns the version that it would remove.
+pub async fn check_remove(
+    client: &Client,
+    name: &str,
+    expected_version: Option<u64>,
+) -> Result<Outcome<u64>, SchemaError> {
+    let stored = removable(client, name, expected_version).await?;
+    let (name, version) = (&stored.record.name, stored.record.version);
+    jobs::check(client, JobKind::DropSchema(name.clone()), None).await?;
+    let indexes = counted(stored.maintained().count() as u64, "index", "indexes");
+    let prefix = escape::cell(&stored.record.prefix);
+    let summary = format!(
+        "would remove the schema {name} at version {version}, with {indexes}; the rows under {prefix} stay, and are no \
+         longer validated"
+    );
+    Ok(Outcome::new(summary, version).warn(graph_warning(&stored)))
+}
+
+/// Removes a schema with its indexes and versions, unless it has another version than the expected one.
+pub async fn remove(
+    client: &Client,
+    name: &str,
+    expected_version: Option<u64>,
+    job: &JobOptions<'_>,
+) -> Result<Outcome, SchemaError> {
+    let warning = graph_warning(&removable(client, name, expected_version).await?);
     let summary = format!("removed the schema {name}; its rows are unchanged");
     let kind = JobKind::DropSchema(name.to_ascii_lowercase());
     match jobs::run(client, kind, job, &Effects::default()).await {
         Err(SchemaError::Request(Error::NotFound(_))) => Err(SchemaError::NotFound(name.to_owned())),
-        outcome => Ok(outcome?.finished(summary, ())),
+        outcome => Ok(outcome?.warn(warning).finished(summary, ())),
     }
+}
+
+/// Unlike [`current`], this also finds a schema whose removal was interrupted.
+async fn removable(client: &Client, name: &str, expected: Option<u64>) -> Result<StoredSchema, SchemaError> {
+    let stored = versions(client, name).await?.pop().expect("the list is not empty");
+    let found = stored.record.version;
+    match expected.filter(|expected| *expected != found) {
+        Some(expected) => Err(SchemaError::Conflict { expected, found, changes: Vec::new() }),
+        None => Ok(stored),
+    }
+}
+
+fn graph_warning(stored: &StoredSchema) -> Option<String> {
+    let prefix = escape::cell(&stored.record.prefix);
+    stored.schema.graph().map(|_| format!("without its schema, the graph {prefix} cannot be read as a graph"))
 }
 
 /// Gives up the unfinished migrations of a schema, and their jobs. The rows stay as they are.

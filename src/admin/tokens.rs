@@ -11,6 +11,7 @@ use nodenomad_net::wire::{
     CredentialRevoke, SecretRotate, TokenList, TokenNew, TokenRevoke, UserTokenNew, access_request,
 };
 use nodenomad_view::access::{addresses, login_target};
+use nodenomad_view::humanize::format_duration;
 
 use super::access::directory;
 use super::error::Error;
@@ -46,13 +47,23 @@ pub fn join_command(token: &str, members: &str) -> String {
 }
 
 pub async fn for_user(client: &Client, user: &str, ttl_ms: u64) -> Result<Outcome<Issued>, Error> {
-    let body = access_request::Body::UserTokenNew(UserTokenNew { user: user.to_owned(), ttl_ms });
-    let request = Request::access(body, format!("cannot create a token for {user}"));
-    let (reply, outcome) = request.hint("nomad user ls").send_access(client).await?;
+    let (reply, outcome) = user_token_request(user, ttl_ms).send_access(client).await?;
     let command = format!("nomad login {} --token -", login_target(client, &reply));
     let CredentialRecord { id, expires_at_ms, .. } = only(reply.credentials, "token", LIST)?;
     let token = reply.token.map(|token| token.text).unwrap_or_default();
     Ok(outcome.with(SHOWN_ONCE, Issued { id, token, expires_at_ms, command }))
+}
+
+/// The dry run of [`for_user`].
+pub async fn check_for_user(client: &Client, user: &str, ttl_ms: u64) -> Result<Outcome, Error> {
+    let (_, outcome) = user_token_request(user, ttl_ms).dry_run(true).send(client).await?;
+    Ok(outcome
+        .with(format!("the token would have the roles of {user}, and last {}", format_duration(ttl_ms)), ()))
+}
+
+fn user_token_request(user: &str, ttl_ms: u64) -> Request {
+    let body = access_request::Body::UserTokenNew(UserTokenNew { user: user.to_owned(), ttl_ms });
+    Request::access(body, format!("cannot create a token for {user}")).hint("nomad user ls")
 }
 
 pub async fn list_for_nodes(client: &Client) -> Result<Vec<TokenRecord>, Error> {
@@ -65,11 +76,12 @@ pub async fn list_for_users(client: &Client) -> Result<Vec<CredentialRecord>, Er
 }
 
 /// Revokes a join token or a user token.
-pub async fn revoke(client: &Client, id: &str) -> Result<Outcome, Error> {
+pub async fn revoke(client: &Client, id: &str, dry_run: bool) -> Result<Outcome, Error> {
     let what = format!("cannot revoke the token {id}");
     // Trying the join token first records a denied caller in the audit log as the attempt that it was.
     let mut sent = Request::new(Body::TokenRevoke(TokenRevoke { id: id.to_owned() }), &what)
         .list(LIST)
+        .dry_run(dry_run)
         .send(client)
         .await;
     if sent.as_ref().is_err_and(Error::is_not_found)
@@ -78,9 +90,10 @@ pub async fn revoke(client: &Client, id: &str) -> Result<Outcome, Error> {
         let body = access_request::Body::CredentialRevoke(CredentialRevoke {
             whose: Some(Whose::Id(id.to_owned())),
         });
-        sent = Request::access(body, what).hint(LIST).send(client).await;
+        sent = Request::access(body, what).hint(LIST).dry_run(dry_run).send(client).await;
     }
-    Ok(sent?.1.with(format!("the token {id} can no longer be used"), ()))
+    let verb = if dry_run { "could" } else { "can" };
+    Ok(sent?.1.with(format!("the token {id} {verb} no longer be used"), ()))
 }
 
 /// Makes a secret the one with which nodes join. Only its public key is sent.

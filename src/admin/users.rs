@@ -1,6 +1,7 @@
 //! Adds and removes users, and changes their roles, their passwords and the background work that they own.
 
 use nodenomad_client::Client;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::UserRecord;
 use nodenomad_net::wire::access_request::Body;
@@ -38,19 +39,24 @@ pub struct Password {
     pub command: String,
 }
 
-pub async fn add(client: &Client, name: &str, roles: Vec<String>) -> Result<Outcome<UserRecord>, Error> {
+pub async fn add(
+    client: &Client,
+    name: &str,
+    roles: Vec<String>,
+    dry_run: bool,
+) -> Result<Outcome<UserRecord>, Error> {
     let request = Request::access(
         Body::UserAdd(UserAdd { name: name.to_owned(), roles }),
         format!("cannot add {name}"),
     );
-    let sent = request.hint(LIST).list("nomad role ls").send_access(client).await;
+    let sent = request.hint(LIST).list("nomad role ls").dry_run(dry_run).send_access(client).await;
     if let Err(error) = &sent
         && is_taken(client, error, |all| all.users.iter().any(|it| it.name == name)).await
     {
         let error = Error::new(ErrorKind::Taken, format!("the user {name} already exists"));
         return Err(error.hint(format!("nomad user grant {name} ROLE to add a role, or choose another name")));
     }
-    describe(sent?)
+    describe(sent?, dry_run)
 }
 
 pub async fn change_roles(
@@ -58,6 +64,7 @@ pub async fn change_roles(
     name: &str,
     change: RoleChange,
     handover: Option<Handover>,
+    dry_run: bool,
 ) -> Result<Outcome<UserRecord>, Error> {
     let body = Body::UserGrant(UserGrant {
         name: name.to_owned(),
@@ -66,29 +73,36 @@ pub async fn change_roles(
         handover,
     });
     let request = Request::access(body, format!("cannot change the roles of {name}"));
-    describe(
-        request
-            .hint(LIST)
-            .list("nomad user ls; nomad role ls")
-            .send_access(client)
-            .await
-            .map_err(with_handover_hint)?,
-    )
+    let request = request.hint(LIST).list("nomad user ls; nomad role ls").dry_run(dry_run);
+    describe(request.send_access(client).await.map_err(with_handover_hint)?, dry_run)
 }
 
 /// Removes a user and all their credentials.
-pub async fn remove(client: &Client, name: &str, handover: Option<Handover>) -> Result<Outcome, Error> {
+pub async fn remove(
+    client: &Client,
+    name: &str,
+    handover: Option<Handover>,
+    dry_run: bool,
+) -> Result<Outcome, Error> {
     let request = Request::access(
         Body::UserRemove(UserRemove { name: name.to_owned(), handover }),
         format!("cannot remove {name}"),
     );
-    Ok(request
-        .hint(LIST)
-        .send(client)
-        .await
-        .map_err(with_handover_hint)?
-        .1
-        .with(format!("removed user {name} and closed their connections"), ()))
+    let (_, outcome) = request.hint(LIST).dry_run(dry_run).send(client).await.map_err(with_handover_hint)?;
+    let summary = match dry_run {
+        true => format!("would remove user {name} and all their credentials, which cannot be undone"),
+        false => format!("removed user {name} and closed their connections"),
+    };
+    Ok(outcome.with(summary, ()))
+}
+
+/// The warning for callers who change their own roles to `roles`, if none of those allows changing them back.
+pub fn lockout(directory: &AccessReply, roles: &[String]) -> Option<String> {
+    let keeps_access = nodenomad_view::access::roles(&directory.roles)
+        .iter()
+        .any(|role| roles.contains(&role.name) && role.rules.iter().any(|rule| rule == Verb::Access.name()));
+    (directory.enforced && !keeps_access)
+        .then(|| "you lose the access permission, and only another user can grant it again".to_owned())
 }
 
 /// Makes a user the owner of `view:NAME`, `feed:NAME`, `backup-schedule` or `backup-log`.
@@ -130,9 +144,11 @@ pub async fn set_password(client: &Client, name: &str, new: NewPassword) -> Resu
     Ok(outcome.with(format!("{name} has a new password"), password))
 }
 
-fn describe((reply, outcome): (AccessReply, Outcome)) -> Result<Outcome<UserRecord>, Error> {
+fn describe((reply, outcome): (AccessReply, Outcome), dry_run: bool) -> Result<Outcome<UserRecord>, Error> {
     let user = only(reply.users, "user", LIST)?;
     let summary = match (&user.name, &user.roles[..]) {
+        (name, []) if dry_run => format!("{name} would have no role"),
+        (name, roles) if dry_run => format!("{name} would have the roles {}", roles.join(", ")),
         (name, []) => format!("{name} has no role yet (nomad user grant {name} ROLE)"),
         (name, roles) => format!("{name} has the roles {}", roles.join(", ")),
     };

@@ -5,6 +5,7 @@ use nodenomad_model::jobs::data_job::JobKind;
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::{View, ViewQuery, ViewStatus};
 use nodenomad_view::escape;
+use nodenomad_view::humanize::counted;
 
 use super::error::{Error, ErrorKind, after_change};
 use super::jobs::{self, JobOptions};
@@ -49,6 +50,30 @@ pub async fn create(
         }
     })?;
     Ok(Outcome::new(format!("building the view {name}"), (view, status)).warn(warnings.take()))
+}
+
+/// The dry run of [`create`].
+pub async fn check_create(
+    client: &Client,
+    name: &str,
+    query: &ViewQuery,
+    target: &str,
+) -> Result<Outcome<View>, Error> {
+    let checked = View::create_or_check(client, name, query, target, true).await;
+    let view = checked.map_err(|error| failure(format!("cannot create the view {name}"), error))?;
+    let (source, target) = (escape::cell(view.source.as_bytes()), escape::cell(target.as_bytes()));
+    Ok(Outcome::new(format!("the view {name} would read {source}, and only it could write {target}"), view))
+}
+
+/// The dry run of [`remove`].
+pub async fn check_remove(client: &Client, view: &View) -> Result<Outcome, Error> {
+    let View { name, target, .. } = view;
+    let checked = jobs::check(client, JobKind::DropView(name.clone()), None).await;
+    let warnings = checked.map_err(|error| Error::cluster(format!("cannot drop the view {name}"), error))?;
+    let rows = counted(status(client, view).await?.rows, "row", "rows");
+    let summary =
+        format!("would drop the view {name}, and delete {rows} under {}", escape::cell(target.as_bytes()));
+    Ok(Outcome::new(summary, ()).warn(warnings))
 }
 
 /// Deletes a view and its rows. If the caller stops waiting, the deletion continues.

@@ -79,17 +79,23 @@ impl Config {
                     .expect("the name was validated above");
                 ui.show(setting, || setting.shown.clone(), || setting.value.to_string())?;
             }
-            Config::Set { name, value } => change(global, Change::named(&name, Some(value))?).await?,
-            Config::Reset { name } => change(global, Change::named(&name, None)?).await?,
+            Config::Set { name, value } => return change(global, Change::named(&name, Some(value))?).await,
+            Config::Reset { name } => return change(global, Change::named(&name, None)?).await,
             Config::History { name } => list_history(global, name.as_deref()).await?,
         }
         Ok(Exit::Done)
     }
 }
 
-async fn change(global: &Global, change: Change) -> Result<(), Failure> {
-    global.ui().report(nodenomad_admin::config::change(&session::connect(global).await?, change).await?);
-    Ok(())
+async fn change(global: &Global, change: Change) -> CommandResult {
+    let (ui, client) = (global.ui(), session::connect(global).await?);
+    let loss = Vec::from_iter(nodenomad_admin::config::loss(&client, &change).await);
+    ui.warn_all(&loss);
+    if !loss.is_empty() && !ui.confirm_on_terminal("Change the setting?")? {
+        return Ok(Exit::No);
+    }
+    ui.report(nodenomad_admin::config::change(&client, change).await?.except(&loss));
+    Ok(Exit::Done)
 }
 
 async fn list_history(global: &Global, name: Option<&str>) -> Result<(), Failure> {

@@ -59,7 +59,7 @@ impl Role {
                 let definition = roles::Definition { rules: rules?, requests_per_s: rate_limit, replace };
                 let client = session::connect(global).await?;
                 if !new_owner
-                    .apply(&ui, |handover| roles::put(&client, &name, definition.clone(), handover))
+                    .apply(&ui, |handover| roles::put(&client, &name, definition.clone(), handover, false))
                     .await?
                 {
                     return Ok(Exit::No);

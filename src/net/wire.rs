@@ -47,6 +47,16 @@ impl NodeStatus {
     }
 }
 
+impl admin_request::Body {
+    /// Returns the dry run of this request if `dry_run` is set, and otherwise the request itself.
+    pub fn or_dry_run(self, dry_run: bool) -> Self {
+        match dry_run {
+            true => Self::DryRun(Box::new(AdminRequest { body: Some(self), on_behalf_of: None })),
+            false => self,
+        }
+    }
+}
+
 impl OutboxRequest {
     /// Returns `true` if the request changes state, so that its outcome is unknown after a timeout.
     pub fn is_change(&self) -> bool {

@@ -26,7 +26,7 @@ async fn an_undo_restores_deleted_keys_and_lists_those_written_since() {
     assert_same(&listed["jobs"], &cli(&cluster, "job ls"), "id kind description state changed undo_until_ms");
     assert_eq!(listed["jobs"][0]["actions"], json!(["undo", "forget"]));
     http.get("/v1/jobs/9").await.problem(404, "not_found");
-    send(&http, r#"POST /jobs/1/undo {"dry_run":true}"#).await.problem(400, "invalid");
+    send(&http, r#"POST /jobs/1/undo {"prefix":"/s/"}"#).await.problem(400, "invalid");
     succeeds(&cluster, "user add ann --role reader");
     let reader = Http::user(&cluster, 0, "ann").await;
     assert_eq!(reader.get("/v1/jobs").await.ok(), json!({"jobs": []}));

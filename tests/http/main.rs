@@ -11,6 +11,7 @@ mod available_writes;
 mod browse;
 mod changes;
 mod classes;
+mod dry_runs;
 mod everyday_calls;
 mod exact_undo;
 mod collections;

@@ -302,6 +302,7 @@ impl Client {
             admin_request::Body::Access(access) if is_read_only(access) => RetryKind::Read,
             admin_request::Body::ClassChange(change) if change.dry_run => RetryKind::Read,
             admin_request::Body::TokenList(_)
+            | admin_request::Body::DryRun(_)
             | admin_request::Body::ConfigGet(_)
             | admin_request::Body::ClassProgress(_)
             | admin_request::Body::MetaGet(_)

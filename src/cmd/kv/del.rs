@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use nodenomad_admin::jobs::{self, Deletion};
-use nodenomad_model::jobs::data_job::JobKind;
-use nodenomad_model::jobs::data_job::wire::Range;
+use nodenomad_admin::jobs::Deletion;
 use nodenomad_view::escape::{self, JsonKey};
 use nodenomad_view::humanize::{count, counted};
 use serde::Serialize;
@@ -152,18 +150,12 @@ impl Del {
         progress.finish();
         let deletion = deletion?;
         let place = matches.describe();
-        if self.dry_run && deletion.keys != Some(0) {
-            let checked = jobs::check(&client, JobKind::Delete(Range::new(&range)), None).await;
-            ui.warn_all(&checked.or_fail(|| "cannot delete the keys".to_owned())?);
-        }
-        ui.warn_all(&deletion.warnings);
+        let checked = if self.dry_run { Some(deletion.check(&client, &place).await?) } else { None };
+        ui.warn_all(checked.as_ref().map_or(&deletion.warnings, |checked| &checked.warnings));
         let keys = deletion.keys.map_or("all keys".to_owned(), |keys| counted(keys, "key", "keys"));
         if self.dry_run || deletion.keys == Some(0) {
-            let text = if self.dry_run {
-                format!("would delete {keys} {place}")
-            } else {
-                format!("there are no keys {place}")
-            };
+            let text =
+                checked.map_or_else(|| format!("there are no keys {place}"), |checked| checked.summary);
             let output = PrefixOutput { dry_run: self.dry_run, deleted: deletion.keys, job: None };
             ui.show(&output, || text, || deletion.keys.map(|keys| keys.to_string()).unwrap_or_default())?;
             return Ok(Exit::Done);

@@ -157,14 +157,16 @@ impl Schema {
             Schema::Rm { name, job } => {
                 let client = session::connect(global).await?;
                 let name = versions(&client, &name).await?.swap_remove(0).record.name;
+                let failed = |error| failure(&format!("cannot remove the schema {name}"), error);
+                let checked = schemas::check_remove(&client, &name, None).await.map_err(failed)?;
+                ui.warn_all(&checked.warnings);
                 if !ui.confirm(&format!("Remove the schema {name} with its indexes and all its versions?"))? {
                     return Ok(Exit::No);
                 }
                 let removed = Follower::new(&ui, &client, job)
-                    .run(async |job| schemas::remove(&client, &name, job).await)
+                    .run(async |job| schemas::remove(&client, &name, Some(checked.result), job).await)
                     .await;
-                let removed =
-                    removed.map_err(|error| failure(&format!("cannot remove the schema {name}"), error))?;
+                let removed = removed.map_err(failed)?.except(&checked.warnings);
                 if let Some(shown) = show_detached(&ui, &removed) {
                     return shown;
                 }

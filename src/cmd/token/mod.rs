@@ -92,7 +92,9 @@ impl Token {
                     token.id.clone()
                 })?;
             }
-            Token::Revoke { id } => ui.report(tokens::revoke(&session::connect(global).await?, &id).await?),
+            Token::Revoke { id } => {
+                ui.report(tokens::revoke(&session::connect(global).await?, &id, false).await?)
+            }
         }
         Ok(Exit::Done)
     }

@@ -141,25 +141,27 @@ impl User {
         let client = session::connect(global).await?;
         match command {
             User::Add { name, role } => {
-                ui.report(users::add(&client, &name, role).await?);
+                ui.report(users::add(&client, &name, role, false).await?);
                 ui.note(&format!("to issue a certificate: nomad user cert {name}"));
             }
             User::Ls => list(&ui, &client).await?,
             User::Rm { name, new_owner } => {
                 if !ui.confirm(&format!("Remove user {name} and all their credentials?"))?
-                    || !new_owner.apply(&ui, |handover| users::remove(&client, &name, handover)).await?
+                    || !new_owner
+                        .apply(&ui, |handover| users::remove(&client, &name, handover, false))
+                        .await?
                 {
                     return Ok(Exit::No);
                 }
             }
             User::Grant { name, roles: grant } => {
                 let change = RoleChange { grant, revoke: Vec::new() };
-                ui.report(users::change_roles(&client, &name, change, None).await?);
+                ui.report(users::change_roles(&client, &name, change, None, false).await?);
             }
             User::Revoke { name, roles, new_owner } => {
                 let change = || RoleChange { grant: Vec::new(), revoke: roles.clone() };
                 if !new_owner
-                    .apply(&ui, |handover| users::change_roles(&client, &name, change(), handover))
+                    .apply(&ui, |handover| users::change_roles(&client, &name, change(), handover, false))
                     .await?
                 {
                     return Ok(Exit::No);

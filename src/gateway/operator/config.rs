@@ -3,15 +3,17 @@
 use axum::http::HeaderMap;
 use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
+use nodenomad_admin::Outcome;
 use nodenomad_admin::config::Change;
 use nodenomad_api::etag::{self, EntityTag};
-use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem};
+use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem, Query};
 use nodenomad_model::metadata::config;
 use nodenomad_view::settings::SettingView;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoResponses, ToSchema};
 
 use super::admin::{ForCaller, Warned};
+use super::dry_run::{DryRun, DryRunQuery};
 use super::values::{Name, NoBody, NoQuery, Quantity};
 
 const HINT: &str = "nomad config ls";
@@ -107,22 +109,22 @@ pub async fn get(
 /// The change takes effect on all nodes immediately. The status is 409 if the setting does not accept the value, and
 /// 412 if it has changed since the version in `If-Match`. Needs the `config` permission.
 #[utoipa::path(put, path = "/v1/config/{name}", operation_id = "setSetting", tag = "Settings",
-    params(("name" = inline(Name), Path, example = "undo_window_ms"),
+    params(("name" = inline(Name), Path, example = "undo_window_ms"), DryRunQuery,
         ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[0-9]{1,19}")$"#,
             description = "The setting's current ETag")),
     request_body = NewValue, responses(Tagged))]
 pub async fn put(
     call: Call,
-    _: NoQuery,
+    Query(query): Query<DryRunQuery>,
     Path(name): Path<Name>,
     headers: HeaderMap,
     Json(new): Json<NewValue>,
-) -> Result<Warned<Setting>, Problem> {
+) -> Result<Response, Problem> {
     let value = match new.value {
         SettingValue::Number(number) => number.0.to_string(),
         SettingValue::Text(text) => text,
     };
-    change_if_match(&call, &name.0, Some(value), &headers).await
+    change_if_match(&call, &name.0, Some(value), &headers, query.dry_run).await
 }
 
 /// Reset a setting
@@ -130,18 +132,18 @@ pub async fn put(
 /// Restores the default. The status is 412 if the setting has changed since the version in `If-Match`. Needs the
 /// `config` permission.
 #[utoipa::path(delete, path = "/v1/config/{name}", operation_id = "resetSetting", tag = "Settings",
-    params(("name" = inline(Name), Path, example = "undo_window_ms"),
+    params(("name" = inline(Name), Path, example = "undo_window_ms"), DryRunQuery,
         ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[0-9]{1,19}")$"#,
             description = "The setting's current ETag")),
     responses(Tagged))]
 pub async fn delete(
     call: Call,
-    _: NoQuery,
+    Query(query): Query<DryRunQuery>,
     Path(name): Path<Name>,
     headers: HeaderMap,
     _: NoBody,
-) -> Result<Warned<Setting>, Problem> {
-    change_if_match(&call, &name.0, None, &headers).await
+) -> Result<Response, Problem> {
+    change_if_match(&call, &name.0, None, &headers, query.dry_run).await
 }
 
 pub async fn list(call: &Call) -> Result<Vec<Setting>, Problem> {
@@ -167,9 +169,20 @@ pub async fn change(
     value: Option<String>,
     if_version: Option<u64>,
 ) -> Result<Warned<Setting>, Problem> {
+    let (changed, setting) = run(call, name, value, if_version, false).await?;
+    Ok(Warned(changed.warnings, setting))
+}
+
+async fn run(
+    call: &Call,
+    name: &str,
+    value: Option<String>,
+    if_version: Option<u64>,
+    dry_run: bool,
+) -> Result<(Outcome<u64>, Setting), Problem> {
     let setting = definition(name)?;
     let mut change = Change::new(setting, value).for_caller(call)?;
-    change.if_version = if_version;
+    (change.if_version, change.dry_run) = (if_version, dry_run);
     let (value, is_set) = (change.value, change.is_set());
     let changed = nodenomad_admin::config::change(call.client(), change).await.for_caller(call).map_err(
         |mut problem| {
@@ -180,7 +193,8 @@ pub async fn change(
             problem
         },
     )?;
-    Ok(Warned(changed.warnings, Setting::new(setting, value, is_set, changed.result)))
+    let setting = Setting::new(setting, value, is_set, changed.result);
+    Ok((changed, setting))
 }
 
 fn definition(name: &str) -> Result<&'static config::Setting, Problem> {
@@ -193,12 +207,15 @@ async fn change_if_match(
     name: &str,
     value: Option<String>,
     headers: &HeaderMap,
-) -> Result<Warned<Setting>, Problem> {
+    dry_run: bool,
+) -> Result<Response, Problem> {
     let mut versions = etag::expected_versions(headers)?.unwrap_or_default().into_iter();
     loop {
-        match change(call, name, value.clone(), versions.next()).await {
+        match run(call, name, value.clone(), versions.next(), dry_run).await {
             Err(problem) if problem.code == Code::ConditionFailed && !versions.as_slice().is_empty() => {}
-            result => return result,
+            Err(problem) => return Err(problem),
+            Ok((checked, setting)) if dry_run => return Ok(DryRun::new(&checked).with(setting)),
+            Ok((changed, setting)) => return Ok(Warned(changed.warnings, setting).into_response()),
         }
     }
 }

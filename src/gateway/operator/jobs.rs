@@ -18,7 +18,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::admin::{ForCaller, Warned};
+use super::admin::{ForCaller, Warned, refused};
 use super::values::{NoBody, NoOptions, NoQuery, Quantity, WaitMs};
 
 /// The number of kept keys in one response.
@@ -100,6 +100,9 @@ struct UndoOptions {
     /// Resolve each conflict for its own key, and revert all other keys.
     #[schema(inline, nullable = false)]
     on_conflict: Option<ConflictPolicy>,
+    /// Count the keys and name the conflicts of an undo, and change nothing. A cancellation has no dry run.
+    #[serde(default)]
+    dry_run: bool,
 }
 
 /// What happens to a changed key. `rename` keeps it, and writes its old value to `restored/KEY`.
@@ -285,7 +288,8 @@ async fn post_cancel(
 /// status is 409 if the job is unfinished or cannot be undone. Needs the job's permissions.
 #[utoipa::path(post, path = "/v1/jobs/{id}/undo", operation_id = "undoJob", tag = "Jobs",
     params(("id" = inline(Quantity), Path, example = 1)), request_body = UndoOptions,
-    responses((status = 202, description = "The undo has started", body = JobAction,
+    responses((status = 200, description = "The dry run; nothing was changed", body = JobAction),
+        (status = 202, description = "The undo has started", body = JobAction,
         headers(("Location" = String, description = "The URL that shows the progress")))))]
 async fn post_undo(
     call: Call,
@@ -318,9 +322,17 @@ async fn revert(call: &Call, id: u64, reversal: Reversal, undo: UndoOptions) -> 
         Some(ConflictPolicy::Overwrite) => OnConflict::Overwrite,
         Some(ConflictPolicy::Rename) => OnConflict::Rename,
     };
-    let choice = RestoreChoice::new(&[], policy);
-    let options = JobOptions { detach: true, choice: Some(&choice), ..JobOptions::default() };
-    jobs::revert(call.client(), id, reversal, undo.overwrite, &options).await.for_caller(call).map(accepted)
+    let choice = RestoreChoice { dry_run: undo.dry_run, ..RestoreChoice::new(&[], policy) };
+    let options = JobOptions { detach: !undo.dry_run, choice: Some(&choice), ..JobOptions::default() };
+    let revert = jobs::revert(call.client(), id, reversal, undo.overwrite, &options);
+    if !undo.dry_run {
+        return revert.await.for_caller(call).map(accepted);
+    }
+    let slow = |_| {
+        let cause = "the keys cannot be read within the request's timeout";
+        refused("cannot check the undo", cause, &format!("nomad job undo {id} --dry-run"))
+    };
+    tokio::time::timeout(call.timeout(), revert).await.map_err(slow)?.for_caller(call).map(respond)
 }
 
 fn respond(outcome: Outcome<JobView>) -> Response {

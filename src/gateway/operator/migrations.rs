@@ -10,7 +10,7 @@ use nodenomad_admin::Outcome;
 use nodenomad_admin::migrations::{self, Control, LIMIT_SETTING};
 use nodenomad_admin::plans::{self, Event};
 use nodenomad_api::{Call, Json, Path, Problem, Query};
-use nodenomad_model::id::MigrationId;
+use nodenomad_model::id::{MigrationId, ShardId};
 use nodenomad_view::migration::MigrationView;
 
 use super::action::{Action, ActionOptions, Started, flag};
@@ -198,6 +198,10 @@ pub async fn start(call: &Call, request: NewMigration) -> Result<Action, Problem
         keep_p99_ms.map_or(String::new(), |keep| format!(" --keep-p99 {}ms", keep.0)),
         flag(force, "force")
     );
+    if dry_run && one.shard == ShardId::META {
+        let checked = migrations::preview_vote(call.client(), one).await.for_caller(call)?;
+        return Ok(Action::new(&checked, command, dry_run));
+    }
     if dry_run {
         let plan = Plan::from(plans::compute(call.client(), Event::Move(one)).await.for_caller(call)?.result);
         let source = plan.changes.first().and_then(|change| change.source);

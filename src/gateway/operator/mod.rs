@@ -21,6 +21,7 @@
 
 mod values;
 mod admin;
+mod dry_run;
 mod observer;
 #[cfg(test)]
 mod fixture;
@@ -73,6 +74,7 @@ use state::OperatorState;
 
 pub use admin::Warned;
 pub use cursor::VERSIONS_MAX;
+pub use dry_run::DryRun;
 pub use jobs::KEPT_KEYS_MAX;
 pub use monitor::{ENDED_MIGRATIONS_MAX, RECENT_MS};
 pub use schemas::SCHEMA_JOBS_MAX;

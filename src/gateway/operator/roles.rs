@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
-use axum::response::IntoResponse;
-use nodenomad_admin::{ErrorKind, access::directory, roles};
+use axum::response::{IntoResponse, Response};
+use nodenomad_admin::{ErrorKind, Outcome, access::directory, roles};
 use nodenomad_api::{Call, Json, Path, Problem, Query};
 use nodenomad_model::metadata::access::{AccessError, RULES_MAX, Rule};
 use nodenomad_net::wire::Handover;
@@ -15,6 +15,7 @@ use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
 use super::admin::{ForCaller, Warned, missing, no_content};
+use super::dry_run::{DryRun, DryRunQuery};
 use super::users::HandoverQuery;
 use super::values::{Name, NoBody, NoQuery, RequestRate, parsed, text_schema};
 
@@ -111,16 +112,23 @@ pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Roles>, Problem> {
 /// The status is 409 if the name is taken, or if the role has neither a rule nor a rate limit. Needs the `access`
 /// permission.
 #[utoipa::path(post, path = "/v1/roles", operation_id = "addRole", tag = "Roles", request_body = NewRole,
-    responses((status = 201, description = "The new role", body = Role,
+    params(DryRunQuery),
+    responses((status = 200, description = "The dry run; nothing was changed", body = DryRun),
+        (status = 201, description = "The new role", body = Role,
         headers(("Location" = String, description = "The URL of the role")))))]
-pub async fn post(call: Call, _: NoQuery, Json(new): Json<NewRole>) -> Result<impl IntoResponse, Problem> {
+pub async fn post(
+    call: Call,
+    Query(query): Query<DryRunQuery>,
+    Json(new): Json<NewRole>,
+) -> Result<Response, Problem> {
     let NewRole { name, rules, requests_per_s } = new;
     let location = [(LOCATION, format!("/v1/roles/{}", name.0))];
-    Ok((
-        StatusCode::CREATED,
-        location,
-        store(&call, name, RoleDefinition { rules, requests_per_s }, false, None).await?,
-    ))
+    let stored =
+        store(&call, name, RoleDefinition { rules, requests_per_s }, false, None, query.dry_run).await?;
+    Ok(match query.dry_run {
+        true => DryRun::new(&stored).into_response(),
+        false => (StatusCode::CREATED, location, respond(stored)).into_response(),
+    })
 }
 
 /// Get a role
@@ -146,8 +154,13 @@ pub async fn put(
     Query(handover): Query<HandoverQuery>,
     Path(name): Path<Name>,
     Json(role): Json<RoleDefinition>,
-) -> Result<Warned<Json<Role>>, Problem> {
-    store(&call, name, role, true, handover.decision()).await
+) -> Result<Response, Problem> {
+    let dry_run = handover.dry_run;
+    let stored = store(&call, name, role, true, handover.decision(), dry_run).await?;
+    Ok(match dry_run {
+        true => DryRun::new(&stored).with(Role::from(stored.result)),
+        false => respond(stored).into_response(),
+    })
 }
 
 /// Remove a role
@@ -171,7 +184,8 @@ async fn store(
     role: RoleDefinition,
     replace: bool,
     handover: Option<Handover>,
-) -> Result<Warned<Json<Role>>, Problem> {
+    dry_run: bool,
+) -> Result<Outcome<RoleView>, Problem> {
     if role.rules.len() > RULES_MAX {
         return Err(Problem::invalid(format!("cannot create the role {name}")).because(AccessError::Rules));
     }
@@ -179,8 +193,11 @@ async fn store(
         role.rules.iter().map(|rule| roles::parse_rule(&name, rule.0.as_bytes())).collect();
     let requests_per_s = role.requests_per_s.map(|rate| rate.0);
     let definition = roles::Definition { rules: rules.for_caller(call)?, requests_per_s, replace };
-    let stored = roles::put(call.client(), &name, definition, handover).await.for_caller(call)?;
-    Ok(Warned(stored.warnings.clone(), Json(Role { warnings: stored.warnings, ..stored.result.into() })))
+    roles::put(call.client(), &name, definition, handover, dry_run).await.for_caller(call)
+}
+
+fn respond(stored: Outcome<RoleView>) -> Warned<Json<Role>> {
+    Warned(stored.warnings.clone(), Json(Role { warnings: stored.warnings, ..stored.result.into() }))
 }
 
 async fn list(call: &Call) -> Result<Vec<Role>, Problem> {

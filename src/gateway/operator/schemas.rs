@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use nodenomad_admin::jobs::{JobOptions, acknowledge, are_schema_jobs};
 use nodenomad_admin::schemas::{self, current};
 use nodenomad_api::extract::read_body;
@@ -29,6 +29,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::admin::{Warned, missing, no_content, refused};
+use super::dry_run::DryRun;
 use super::values::{Name, NoBody, NoQuery};
 
 /// Maximum number of changes, checks and migrations of schemas that one node runs at a time.
@@ -97,6 +98,17 @@ pub struct ApplyQuery {
     /// The prefix of the keys, for a generated JSON Schema. It becomes the body's `x-prefix`, and the name in the path
     /// becomes its `title`.
     prefix: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveQuery {
+    /// Fails unless the schema is at this version.
+    if_version: Option<u64>,
+    /// Makes all checks, and changes nothing. The status is then 200, and the response has `summary` and `warnings`.
+    #[serde(default)]
+    dry_run: bool,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -249,21 +261,24 @@ async fn put(
 ///
 /// Deletes its indexes and versions. The rows stay. Needs the `config` permission, and permission to read the prefix.
 #[utoipa::path(delete, path = "/v1/schemas/{name}", operation_id = "removeSchema", tag = "Schemas",
-    params(("name" = inline(Name), Path, example = "person")),
-    responses((status = 204, description = "The schema was removed")))]
+    params(("name" = inline(Name), Path, example = "person"), RemoveQuery),
+    responses((status = 200, description = "The dry run; nothing was changed", body = DryRun),
+        (status = 204, description = "The schema was removed")))]
 async fn delete(
     call: Call,
     Extension(jobs): Extension<Jobs>,
-    _: NoQuery,
+    Query(RemoveQuery { if_version, dry_run }): Query<RemoveQuery>,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<Warned<StatusCode>, Problem> {
+) -> Result<Response, Problem> {
+    const FAILED: &str = "cannot remove the schema";
     let client = call.client().clone();
-    jobs.run_to_end(&call, "cannot remove the schema", async move {
-        schemas::remove(&client, &name, &schema_job()).await
-    })
-    .await
-    .map(no_content)
+    if dry_run {
+        let checked = schemas::check_remove(&client, &name, if_version).await;
+        return Ok(DryRun::new(&checked.map_err(|error| problem(FAILED, error))?).into_response());
+    }
+    let remove = async move { schemas::remove(&client, &name, if_version, &schema_job()).await };
+    Ok(no_content(jobs.run_to_end(&call, FAILED, remove).await?).into_response())
 }
 
 /// Check the rows and indexes of a schema

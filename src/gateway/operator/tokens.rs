@@ -1,6 +1,7 @@
 //! `/v1/tokens`: manages join tokens (`nn1...`), which admit nodes, and user tokens (`nnt1...`).
 
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -8,8 +9,9 @@ use nodenomad_admin::tokens::{self, Issued};
 use nodenomad_api::{Call, Json, Path, Problem, Query};
 use nodenomad_model::wire::{CredentialRecord, TokenRecord};
 
-use super::admin::{ForCaller, Warned, no_content};
-use super::values::{CredentialTtlMs, JoinTtlMs, JoinUses, Name, NoBody, NoQuery, NodeName};
+use super::admin::{ForCaller, Warned, no_content, refused};
+use super::dry_run::{DryRun, DryRunQuery};
+use super::values::{CredentialTtlMs, JoinTtlMs, JoinUses, Name, NoBody, NodeName};
 
 const JOIN_TTL_DEFAULT_MS: u64 = 3600 * 1000;
 const USER_TTL_DEFAULT_MS: u64 = 30 * 24 * 3600 * 1000;
@@ -136,21 +138,32 @@ pub async fn get_all(call: Call, Query(query): Query<TokenQuery>) -> Result<Json
 
 /// Create a token
 ///
-/// The response contains the secret, which cannot be shown again. Needs the `access` permission.
+/// The response contains the secret, which cannot be shown again. Only a user token has a dry run. Needs the `access`
+/// permission.
 #[utoipa::path(post, path = "/v1/tokens", operation_id = "createToken", tag = "Credentials", request_body = NewToken,
-    responses((status = 201, description = "The new token", body = IssuedToken)))]
+    params(DryRunQuery),
+    responses((status = 200, description = "The dry run; nothing was changed", body = DryRun),
+        (status = 201, description = "The new token", body = IssuedToken)))]
 pub async fn post(
     call: Call,
-    _: NoQuery,
+    Query(query): Query<DryRunQuery>,
     Json(new): Json<NewToken>,
-) -> Result<Warned<(StatusCode, Json<IssuedToken>)>, Problem> {
+) -> Result<Response, Problem> {
     let (kind, issued) = match new {
+        NewToken::Join(_) if query.dry_run => {
+            return Err(refused("cannot check the token", "a join token has no dry run", "omit dry_run"));
+        }
         NewToken::Join(NewJoinToken { ttl_ms, uses, .. }) => {
             let ttl_ms = ttl_ms.map_or(JOIN_TTL_DEFAULT_MS, |ttl| ttl.0);
             (TokenKind::Join, tokens::for_nodes(call.client(), ttl_ms, uses.map_or(1, |uses| uses.0)).await)
         }
         NewToken::User(NewUserToken { user, ttl_ms, .. }) => {
             let ttl_ms = ttl_ms.map_or(USER_TTL_DEFAULT_MS, |ttl| ttl.0);
+            if query.dry_run {
+                let checked =
+                    tokens::check_for_user(call.client(), &user.0, ttl_ms).await.for_caller(&call)?;
+                return Ok(DryRun::new(&checked).into_response());
+            }
             (TokenKind::User, tokens::for_user(call.client(), &user.0, ttl_ms).await)
         }
     };
@@ -159,7 +172,8 @@ pub async fn post(
     Ok(Warned(
         issued.warnings,
         (StatusCode::CREATED, Json(IssuedToken { id, kind, token, expires_at_ms, command })),
-    ))
+    )
+    .into_response())
 }
 
 /// Revoke a token
@@ -167,15 +181,21 @@ pub async fn post(
 /// Revokes a join token or a user token. Sessions that were started with a user token end too. Needs the `access`
 /// permission.
 #[utoipa::path(delete, path = "/v1/tokens/{id}", operation_id = "revokeToken", tag = "Credentials",
-    params(("id" = inline(Name), Path, example = "3fa1c2d4")),
-    responses((status = 204, description = "The token was revoked")))]
+    params(("id" = inline(Name), Path, example = "3fa1c2d4"), DryRunQuery),
+    responses((status = 200, description = "The dry run; nothing was changed", body = DryRun),
+        (status = 204, description = "The token was revoked")))]
 pub async fn delete(
     call: Call,
-    _: NoQuery,
+    Query(query): Query<DryRunQuery>,
     Path(Name(id)): Path<Name>,
     _: NoBody,
-) -> Result<Warned<StatusCode>, Problem> {
-    tokens::revoke(call.client(), &id).await.for_caller(&call).map(no_content)
+) -> Result<Response, Problem> {
+    let revoked = tokens::revoke(call.client(), &id, query.dry_run).await.for_caller(&call)?;
+    Ok(if query.dry_run {
+        DryRun::new(&revoked).into_response()
+    } else {
+        no_content(revoked).into_response()
+    })
 }
 
 impl From<TokenRecord> for Token {

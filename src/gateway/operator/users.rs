@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use nodenomad_admin::{access::directory, users};
 use nodenomad_api::{Call, Json, Path, Problem, Query};
 use nodenomad_model::metadata::access::ROLES_OF_USER_MAX;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::admin::{ForCaller, Warned, missing, no_content, refused};
+use super::dry_run::{DryRun, DryRunQuery};
 use super::state::SharedState;
 use super::values::{Name, NoBody, NoQuery, texts};
 
@@ -81,6 +82,9 @@ pub struct HandoverQuery {
     /// Lets them stop, unless there is a `new_owner`. Without either, the status is 409 if any would stop.
     #[serde(default)]
     stop_work: bool,
+    /// Makes all checks, and changes nothing. The status is then 200, and the response has `summary` and `warnings`.
+    #[serde(default)]
+    pub dry_run: bool,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -116,13 +120,24 @@ pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Users>, Problem> {
 /// A new user needs a role to do anything, and a token, certificate or password to authenticate. The status is 409 if
 /// the name is taken or could be a node ID. Needs the `access` permission.
 #[utoipa::path(post, path = "/v1/users", operation_id = "addUser", tag = "Users", request_body = NewUser,
-    responses((status = 201, description = "The new user", body = User,
+    params(DryRunQuery),
+    responses((status = 200, description = "The dry run; nothing was changed", body = DryRun),
+        (status = 201, description = "The new user", body = User,
         headers(("Location" = String, description = "The URL of the user")))))]
-pub async fn post(call: Call, _: NoQuery, Json(new): Json<NewUser>) -> Result<impl IntoResponse, Problem> {
+pub async fn post(
+    call: Call,
+    Query(query): Query<DryRunQuery>,
+    Json(new): Json<NewUser>,
+) -> Result<Response, Problem> {
     let name = new.name.0;
-    let added = users::add(call.client(), &name, role_names(new.roles)?).await.for_caller(&call)?;
+    let added =
+        users::add(call.client(), &name, role_names(new.roles)?, query.dry_run).await.for_caller(&call)?;
+    if query.dry_run {
+        return Ok(DryRun::new(&added).into_response());
+    }
     let location = [(LOCATION, format!("/v1/users/{name}"))];
-    Ok(Warned(added.warnings, (StatusCode::CREATED, location, Json(user(&added.result, &[])))))
+    Ok(Warned(added.warnings, (StatusCode::CREATED, location, Json(user(&added.result, &[]))))
+        .into_response())
 }
 
 /// Get a user
@@ -142,14 +157,22 @@ pub async fn get(call: Call, _: NoQuery, Path(Name(name)): Path<Name>) -> Result
 /// manage permissions. Needs the `access` permission.
 #[utoipa::path(delete, path = "/v1/users/{name}", operation_id = "removeUser", tag = "Users",
     params(("name" = inline(Name), Path), HandoverQuery),
-    responses((status = 204, description = "The user was removed")))]
+    responses((status = 200, description = "The dry run; nothing was changed", body = DryRun),
+        (status = 204, description = "The user was removed")))]
 pub async fn delete(
     call: Call,
     Query(handover): Query<HandoverQuery>,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<Warned<StatusCode>, Problem> {
-    users::remove(call.client(), &name, handover.decision()).await.for_caller(&call).map(no_content)
+) -> Result<Response, Problem> {
+    let (dry_run, is_own) = (handover.dry_run, call.caller().name().is_some_and(|own| own == name));
+    let mut removed =
+        users::remove(call.client(), &name, handover.decision(), dry_run).await.for_caller(&call)?;
+    if !dry_run {
+        return Ok(no_content(removed).into_response());
+    }
+    removed.warnings.extend(is_own.then(|| "this is your own user, so your login ends".to_owned()));
+    Ok(DryRun::new(&removed).into_response())
 }
 
 /// Grant and revoke roles
@@ -164,13 +187,20 @@ pub async fn post_roles(
     Query(handover): Query<HandoverQuery>,
     Path(Name(name)): Path<Name>,
     Json(change): Json<RoleChange>,
-) -> Result<Warned<Json<User>>, Problem> {
+) -> Result<Response, Problem> {
     let change = users::RoleChange { grant: role_names(change.grant)?, revoke: role_names(change.revoke)? };
     // Read first, because the change can revoke the caller's own permission.
-    let credentials = directory(call.client()).await.for_caller(&call)?.credentials;
-    let changed =
-        users::change_roles(call.client(), &name, change, handover.decision()).await.for_caller(&call)?;
-    Ok(Warned(changed.warnings, Json(user(&changed.result, &credentials))))
+    let (all, dry_run) = (directory(call.client()).await.for_caller(&call)?, handover.dry_run);
+    let changed = users::change_roles(call.client(), &name, change, handover.decision(), dry_run).await;
+    let mut changed = changed.for_caller(&call)?;
+    let user = user(&changed.result, &all.credentials);
+    if !dry_run {
+        return Ok(Warned(changed.warnings, Json(user)).into_response());
+    }
+    if call.caller().name().is_some_and(|own| own == name) {
+        changed.warnings.extend(users::lockout(&all, &user.roles));
+    }
+    Ok(DryRun::new(&changed).with(user))
 }
 
 /// Make a user the owner of a view or a backup

@@ -1,6 +1,6 @@
 //! `/v1/views`: creates, lists and drops materialized views. Their rows are ordinary keys, which the data endpoints read.
 
-use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::ToSchema;
@@ -9,10 +9,11 @@ use utoipa_axum::routes;
 
 use nodenomad_admin::jobs::JobOptions;
 use nodenomad_admin::views;
-use nodenomad_api::{Call, Code, Json, Path, Problem, Ts};
+use nodenomad_api::{Call, Code, Json, Path, Problem, Query, Ts};
 use nodenomad_sql::views::{View, ViewQuery, ViewStatus};
 
 use super::admin::{ForCaller, Warned, no_content, refused};
+use super::dry_run::{DryRun, DryRunQuery};
 use super::values::{Name, NoBody, NoQuery};
 
 #[derive(Deserialize, ToSchema)]
@@ -86,22 +87,27 @@ async fn get(
 /// status is 409 if a view cannot maintain the query, or if the name or the target is in use. Needs permission to read
 /// the query's prefix, and to read and write the target.
 #[utoipa::path(put, path = "/v1/views/{name}", operation_id = "createView", tag = "Views",
-    params(("name" = inline(Name), Path, example = "by-city")), request_body = ViewDefinition,
+    params(("name" = inline(Name), Path, example = "by-city"), DryRunQuery), request_body = ViewDefinition,
     responses((status = 200, description = "The view", body = MaterializedView)))]
 async fn put(
     call: Call,
-    _: NoQuery,
+    Query(DryRunQuery { dry_run }): Query<DryRunQuery>,
     Path(Name(name)): Path<Name>,
     Json(body): Json<ViewDefinition>,
-) -> Result<Warned<Json<MaterializedView>>, Problem> {
+) -> Result<Response, Problem> {
     const FAILED: &str = "cannot create the view";
     let query = ViewQuery::parse(&body.query).map_err(|error| {
         refused(FAILED, &error, error.hint.as_deref().unwrap_or("correct the query"))
             .with("line", error.line)
             .with("column", error.column)
     })?;
+    if dry_run {
+        let checked =
+            views::check_create(call.client(), &name, &query, &body.target).await.for_caller(&call)?;
+        return Ok(DryRun::new(&checked).with(describe((checked.result, ViewStatus::default()))));
+    }
     let created = views::create(call.client(), &name, &query, &body.target).await.for_caller(&call)?;
-    Ok(Warned(created.warnings, Json(describe(created.result))))
+    Ok(Warned(created.warnings, Json(describe(created.result))).into_response())
 }
 
 /// Drop a materialized view
@@ -109,17 +115,23 @@ async fn put(
 /// Deletes the view and its rows. After the request's timeout, the deletion continues in the background. Needs
 /// permission to read and write the target.
 #[utoipa::path(delete, path = "/v1/views/{name}", operation_id = "dropView", tag = "Views",
-    params(("name" = inline(Name), Path, example = "by-city")),
-    responses((status = 204, description = "The view and its rows were deleted")))]
+    params(("name" = inline(Name), Path, example = "by-city"), DryRunQuery),
+    responses((status = 200, description = "The dry run; nothing was changed", body = DryRun),
+        (status = 204, description = "The view and its rows were deleted")))]
 async fn delete(
     call: Call,
-    _: NoQuery,
+    Query(query): Query<DryRunQuery>,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<Warned<StatusCode>, Problem> {
+) -> Result<Response, Problem> {
     let view = views::find(call.client(), &name).await.for_caller(&call)?;
+    if query.dry_run {
+        return Ok(
+            DryRun::new(&views::check_remove(call.client(), &view).await.for_caller(&call)?).into_response()
+        );
+    }
     match timeout(call.timeout(), views::remove(call.client(), &view, &JobOptions::default())).await {
-        Ok(removed) => removed.for_caller(&call).map(no_content),
+        Ok(removed) => Ok(no_content(removed.for_caller(&call)?).into_response()),
         Err(_) => Err(Problem::new(Code::UnknownOutcome, "the view has not been deleted yet")
             .hint("send the same request again; the status is 404 once the view is gone")),
     }

@@ -39,7 +39,7 @@ pub struct View {
 }
 
 /// How current a view is.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ViewStatus {
     /// The rows equal the query at this timestamp. `None` until the view has been built.
     pub at: Option<Timestamp>,
@@ -122,6 +122,18 @@ impl View {
         query: &ViewQuery,
         target: &str,
     ) -> Result<View, QueryError> {
+        View::create_or_check(client, name, query, target, false).await
+    }
+
+    /// Like [`View::create`]. A dry run makes the same checks, and changes nothing.
+    #[doc(hidden)]
+    pub async fn create_or_check(
+        client: &Client,
+        name: &str,
+        query: &ViewQuery,
+        target: &str,
+        dry_run: bool,
+    ) -> Result<View, QueryError> {
         prefix_range(target.as_bytes())
             .map_err(|error| QueryError::Refused(format!("invalid target: {error}")))?;
         let query = match &query.query.schema {
@@ -136,7 +148,8 @@ impl View {
         }
         let (name, source, target) = (name.to_owned(), query.query.prefix.clone(), target.to_owned());
         let record = ViewRecord { name, query: query.text.clone(), source, target, ..ViewRecord::default() };
-        request(client, view_request::Body::Create(record.clone())).await?;
+        let create = ViewRequest { body: Some(view_request::Body::Create(record.clone())) };
+        client.admin(admin_request::Body::View(create).or_dry_run(dry_run)).await?;
         let ViewRecord { name, query, source, target, .. } = record;
         Ok(View { name, query, source, target, dropping: false })
     }

@@ -9,6 +9,7 @@ pub mod read;
 pub mod query;
 pub mod turns;
 pub mod write;
+pub mod check;
 pub mod idempotent;
 pub mod batch;
 pub mod collections;

@@ -16,7 +16,7 @@ use nodenomad_client::{
 use nodenomad_gateway::RequiredPermission;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::collection;
-use nodenomad_model::data::key::Key;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::RowKind;
 use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::{ACCEPTED, FEED_MOVED, Reason};
@@ -32,7 +32,7 @@ use crate::proto::{self, expire_request, operation::Kind, read::What};
 
 /// How many keys of a read set are read again at a time.
 const READ_SET_CHUNK: usize = 256;
-const CANNOT_WRITE: &str = "cannot write the key";
+pub(super) const CANNOT_WRITE: &str = "cannot write the key";
 pub(super) const CANNOT_COMMIT: &str = "cannot commit the transaction";
 
 /// The result of a write of one key.
@@ -196,14 +196,20 @@ pub async fn expire(call: &Call, request: proto::ExpireRequest) -> Result<proto:
     Ok(proto::ExpireResponse { existed: existed.or_problem("cannot change the TTL")?, accepted_copies: 0 })
 }
 
-/// Deletes all keys with a prefix, and waits until they are gone.
-pub async fn delete_prefix(call: &Call, prefix: &[u8]) -> Result<PrefixDeletion, Problem> {
-    const FAILED: &str = "cannot delete the keys";
+/// Validates the prefix of a deletion.
+pub fn deleted_range(prefix: &[u8]) -> Result<KeyRange, Problem> {
     if prefix.is_empty() {
         return Err(Problem::invalid("the prefix is empty, so all keys would be deleted")
             .hint("send a prefix; nomad kv del --prefix '' --all deletes all keys"));
     }
     convert::key(prefix)?;
+    Ok(KeyRange::with_prefix(prefix)?)
+}
+
+/// Deletes all keys with a prefix, and waits until they are gone.
+pub async fn delete_prefix(call: &Call, prefix: &[u8]) -> Result<PrefixDeletion, Problem> {
+    const FAILED: &str = "cannot delete the keys";
+    deleted_range(prefix)?;
     let client = call.client_for_update();
     Box::pin(client.delete_prefix(prefix)).await.map_err(|error| match error.partial() {
         Some(_) => {

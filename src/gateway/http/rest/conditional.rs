@@ -54,7 +54,7 @@ pub async fn apply(
 
 /// The tests of which one must hold, or none for an unconditional write. A condition that cannot be evaluated is
 /// refused, never ignored.
-fn alternatives(headers: &HeaderMap) -> Result<Vec<Test>, Problem> {
+pub fn alternatives(headers: &HeaderMap) -> Result<Vec<Test>, Problem> {
     if headers.contains_key(IF_NONE_MATCH) {
         if headers.contains_key(IF_MATCH) || !etag::elements(headers, IF_NONE_MATCH).eq(["*"]) {
             return Err(Problem::invalid("unsupported condition")

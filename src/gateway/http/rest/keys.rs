@@ -16,6 +16,7 @@ use nodenomad_api::extract::NoParameters;
 use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
 use nodenomad_api::proto::{self, expire_request::Change};
 use nodenomad_api::{Call, Json, Problem, Query, Ts};
+use nodenomad_operator::DryRun;
 
 /// The keys to read. Either `keys` or `keys_b64` is required.
 #[derive(Deserialize, ToSchema)]
@@ -94,6 +95,9 @@ struct TtlChangeResult {
 struct PrefixDeletion {
     prefix: Option<Text>,
     prefix_b64: Option<Base64>,
+    /// Counts the keys, and deletes nothing. The response then also has `summary` and `warnings`, and `deleted` is 0 if
+    /// the caller is not allowed to read the keys.
+    dry_run: Option<bool>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -206,9 +210,13 @@ async fn delete_prefix(
     call: Call,
     _: Query<NoParameters>,
     Json(body): Json<PrefixDeletion>,
-) -> Result<Json<PrefixDeletionResult>, Problem> {
+) -> Result<Response, Problem> {
     let prefix = required("prefix", body.prefix, body.prefix_b64)?;
+    if body.dry_run == Some(true) {
+        let (dry_run, keys, skipped) = DryRun::of_deletion(&call, write::deleted_range(&prefix)?).await?;
+        return Ok(dry_run.with(PrefixDeletionResult { deleted: keys.unwrap_or(0), job: None, skipped }));
+    }
     let deletion = write::delete_prefix(&call, &prefix).await?;
     let skipped = deletion.skipped.iter().map(|prefix| prefix.escape_ascii().to_string()).collect();
-    Ok(Json(PrefixDeletionResult { deleted: deletion.deleted, job: deletion.job, skipped }))
+    Ok(Json(PrefixDeletionResult { deleted: deletion.deleted, job: deletion.job, skipped }).into_response())
 }

@@ -6,8 +6,8 @@ use axum::extract::Request;
 use axum::http::header::{ACCEPT_RANGES, CONTENT_DISPOSITION, CONTENT_RANGE, CONTENT_TYPE, ETAG, VARY};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use nodenomad_api::data::read;
 use nodenomad_api::data::write::Written;
+use nodenomad_api::data::{check, read};
 use nodenomad_api::etag::EntityTag;
 use nodenomad_api::extract::{NoParameters, take_body};
 use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
@@ -65,6 +65,8 @@ pub struct PutParameters {
     /// The expiry time, in milliseconds since 1970, or 0 for none even if the key's class has a TTL. It cannot be combined
     /// with `ttl_ms` or `Idempotency-Key`.
     expires_at_ms: Option<u64>,
+    /// Makes the checks of the write, including its condition and its schema, and changes nothing.
+    dry_run: Option<bool>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -249,6 +251,7 @@ fn raw_value(row: proto::Row, version: Option<u64>, request: &HeaderMap) -> Resp
     request_body(content = RawValue, content_type = "application/octet-stream", example = "hello"),
     responses(
         (status = 200, description = "The value is stored.", body = PutResult),
+        (status = 204, description = "The dry run has found no obstacle."),
         (status = 202, description = "The write is accepted, but not committed yet.", body = AcceptedResult),
     ),
 )]
@@ -265,7 +268,15 @@ pub async fn put(
             "`expires_at_ms` cannot be combined with `ttl_ms` or `Idempotency-Key`",
         ));
     }
-    let kind = Kind::Put(proto::PutOperation { value, ttl_ms: query.ttl_ms.map_or(0, NonZeroU64::get) });
+    let put = proto::PutOperation { value, ttl_ms: query.ttl_ms.map_or(0, NonZeroU64::get) };
+    if query.dry_run == Some(true) {
+        let tests = conditional::alternatives(&headers)?;
+        return match Box::pin(check::put(&call, key, put, &tests, query.expires_at_ms)).await? {
+            Some(failed) => Err(condition_failed(failed.current())),
+            None => Ok(StatusCode::NO_CONTENT.into_response()),
+        };
+    }
+    let kind = Kind::Put(put);
     let respond = |ts, _| ([(ETAG, entity_tag(ts))], Json(PutResult { ts: Ts(ts) })).into_response();
     apply(&call, proto::Operation { key, kind: Some(kind) }, query.expires_at_ms, &headers, respond).await
 }
@@ -343,6 +354,10 @@ impl Increment {
     }
 }
 
+fn condition_failed(current: Option<proto::Row>) -> Problem {
+    Problem::new(Code::ConditionFailed, "the condition does not hold").with("current", current.map(Row::from))
+}
+
 /// Applies an operation under the condition and the idempotency key in `headers`. `respond` gets the timestamp and
 /// the result of a committed write.
 async fn apply(
@@ -355,10 +370,7 @@ async fn apply(
     match conditional::apply(call, operation, expires_at_ms, headers).await? {
         Written::Applied { ts, result } => Ok(respond(ts, result)),
         Written::Accepted { copies } => Ok(AcceptedResult::response(copies)),
-        Written::ConditionFailed(current) => {
-            Err(Problem::new(Code::ConditionFailed, "the condition does not hold")
-                .with("current", current.map(Row::from)))
-        }
+        Written::ConditionFailed(current) => Err(condition_failed(current)),
         Written::ConditionFailedEarlier => {
             Err(Problem::new(Code::ConditionFailed, "the condition did not hold"))
         }

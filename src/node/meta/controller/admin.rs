@@ -77,6 +77,27 @@ impl AdminCaller {
     }
 }
 
+/// Whether the handler of a request obeys `dry_run`. Any other handler would make the change.
+fn has_dry_run(body: &Body) -> bool {
+    use wire::access_request::Body as Access;
+    match body {
+        Body::ConfigSet(_) | Body::TokenRevoke(_) => true,
+        Body::View(view) => matches!(view.body, Some(wire::view_request::Body::Create(_))),
+        Body::Access(access) => matches!(
+            access.body,
+            Some(
+                Access::UserAdd(_)
+                    | Access::UserRemove(_)
+                    | Access::UserGrant(_)
+                    | Access::RolePut(_)
+                    | Access::UserTokenNew(_)
+                    | Access::CredentialRevoke(_)
+            )
+        ),
+        _ => false,
+    }
+}
+
 impl Controller {
     /// Serves a request that this node makes itself.
     pub async fn serve(&self, request: AdminRequest) -> Result<AdminReply, AdminError> {
@@ -95,7 +116,11 @@ impl Controller {
         request: AdminRequest,
         caller: &AdminCaller,
     ) -> Result<AdminReply, AdminError> {
-        let body = request.body.ok_or_else(|| AdminError::Invalid(UNKNOWN_REQUEST.to_owned()))?;
+        let unknown = || AdminError::Invalid(UNKNOWN_REQUEST.to_owned());
+        let (body, dry_run) = match request.body.ok_or_else(unknown)? {
+            Body::DryRun(change) => (change.body.filter(has_dry_run).ok_or_else(unknown)?, true),
+            body => (body, false),
+        };
         let user = match (&request.on_behalf_of, &caller.peer) {
             (Some(gateway_caller), Peer::Node(_)) => gateway_caller.user.as_str(),
             (_, Peer::Client(name)) => name,
@@ -105,11 +130,12 @@ impl Controller {
         let body = &body;
         self.retry_conflicts(|| async move {
             match body {
+                Body::DryRun(_) => Err(AdminError::Invalid(UNKNOWN_REQUEST.to_owned())),
                 Body::TokenNew(new) => self.token_new(new).await,
-                Body::TokenRevoke(revoke) => self.token_revoke(&revoke.id).await,
+                Body::TokenRevoke(revoke) => self.token_revoke(&revoke.id, dry_run).await,
                 Body::SecretRotate(rotate) => self.secret_rotate(&rotate.public_key).await,
                 Body::TokenList(_) => self.tokens(),
-                Body::ConfigSet(set) => self.config_set(set, user).await,
+                Body::ConfigSet(set) => self.config_set(set, user, dry_run).await,
                 Body::ConfigGet(_) => self.config_get(),
                 Body::ClassChange(change) => {
                     Box::pin(self.class_change(change, (!is_member).then_some(user), caller.job)).await
@@ -127,7 +153,7 @@ impl Controller {
                 Body::PlanList(_) => self.plan_list(),
                 Body::PlanStop(stop) => self.plan_stop(PlanId(stop.id)).await,
                 Body::View(view) => {
-                    Box::pin(self.view_request(view, (!is_member).then_some(user), caller.job)).await
+                    Box::pin(self.view_request(view, (!is_member).then_some(user), caller.job, dry_run)).await
                 }
                 Body::Feed(feed) => Box::pin(self.feed_request(feed, (!is_member).then_some(user))).await,
                 Body::MetaGet(get) => self.meta_get(get),
@@ -139,7 +165,7 @@ impl Controller {
                 Body::ScriptLoad(load) => self.script_load(&load.text).await,
                 Body::ScriptFlush(_) => self.script_flush().await,
                 Body::Backup(request_body) => self.backups(request_body, user).await,
-                Body::Access(request_body) => Box::pin(self.access(request_body, caller)).await,
+                Body::Access(request_body) => Box::pin(self.access(request_body, caller, dry_run)).await,
             }
         })
         .await

@@ -257,6 +257,7 @@ pub(crate) fn describe_change(req: &AdminRequest) -> Option<String> {
             view_request::Body::List(_) => return None,
         },
         Body::TokenList(_)
+        | Body::DryRun(_)
         | Body::ConfigGet(_)
         | Body::ClassProgress(_)
         | Body::MetaGet(_)

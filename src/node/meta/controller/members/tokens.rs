@@ -47,8 +47,15 @@ impl Controller {
         Ok(AdminReply { token: token.to_string(), tokens: vec![redact(&record)], ..AdminReply::default() })
     }
 
-    pub(crate) async fn token_revoke(&self, id: &str) -> Result<AdminReply, AdminError> {
-        if !is_name(id) || !self.metadata.remove(&SystemKey::Token(id.to_owned())).await? {
+    pub(crate) async fn token_revoke(&self, id: &str, dry_run: bool) -> Result<AdminReply, AdminError> {
+        let key = SystemKey::Token(id.to_owned());
+        let existed = is_name(id)
+            && if dry_run {
+                self.metadata.stamp(&key)?.is_some()
+            } else {
+                self.metadata.remove(&key).await?
+            };
+        if !existed {
             return Err(AdminError::NotFound(format!("token {id} does not exist")));
         }
         Ok(AdminReply::default())

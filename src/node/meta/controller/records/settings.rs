@@ -21,7 +21,12 @@ impl Controller {
         Ok(config_reply(settings.collect::<Result<_, _>>()?, history.changes))
     }
 
-    pub(crate) async fn config_set(&self, set: &ConfigSet, user: &str) -> Result<AdminReply, AdminError> {
+    pub(crate) async fn config_set(
+        &self,
+        set: &ConfigSet,
+        user: &str,
+        dry_run: bool,
+    ) -> Result<AdminReply, AdminError> {
         let invalid = |error: ConfigError| AdminError::Invalid(error.to_string());
         let setting = config::setting(&set.name).map_err(invalid)?;
         let value = (!set.reset).then(|| setting.parse(&set.value)).transpose().map_err(invalid)?;
@@ -33,6 +38,9 @@ impl Controller {
                 "the setting {} has the timestamp {}, not {expected}",
                 setting.name, before.stamp
             )));
+        }
+        if dry_run {
+            return Ok(config_reply(vec![before], Vec::new()));
         }
         let key = SystemKey::Config(setting.name.to_owned());
         let read_at = before.value.is_some().then_some(Timestamp(before.stamp));

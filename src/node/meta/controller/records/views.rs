@@ -29,9 +29,10 @@ impl Controller {
         req: &ViewRequest,
         user: Option<&str>,
         job: Option<JobClaim>,
+        dry_run: bool,
     ) -> Result<AdminReply, AdminError> {
         let views = match &req.body {
-            Some(Body::Create(view)) => vec![self.create_view(view, user, job).await?],
+            Some(Body::Create(view)) => vec![self.create_view(view, user, job, dry_run).await?],
             Some(Body::Drop(view)) => vec![self.drop_view(view, job).await?],
             Some(Body::List(_)) => {
                 self.views()?.into_iter().filter(|view| self.is_visible(view, user)).collect()
@@ -78,6 +79,7 @@ impl Controller {
         new: &ViewRecord,
         user: Option<&str>,
         job: Option<JobClaim>,
+        dry_run: bool,
     ) -> Result<ViewRecord, AdminError> {
         // The fence is read first. Every change of a view changes it, so the commit fails if the list is outdated.
         let change = MetadataBatch::default();
@@ -104,9 +106,10 @@ impl Controller {
         let change = self.respect_reservations(change, &target_of(new)?, job)?;
         let owner = self.owner_named(user.unwrap_or_default());
         let view = ViewRecord { since, dropping: false, owner, ..new.clone() };
-        self.metadata
-            .commit(change.put(&SystemKey::View(view.name.clone()), view.encode_to_vec(), None))
-            .await?;
+        if !dry_run {
+            let change = change.put(&SystemKey::View(view.name.clone()), view.encode_to_vec(), None);
+            self.metadata.commit(change).await?;
+        }
         Ok(view)
     }
 

@@ -42,6 +42,8 @@ pub(crate) struct AccessEdit<'a> {
     map: ShardMap,
     /// The timestamp of the record that says whether permissions are enforced.
     read_at: Option<Timestamp>,
+    /// A commit makes its checks, and writes nothing.
+    pub dry_run: bool,
 }
 
 impl AccessEdit<'_> {
@@ -69,6 +71,9 @@ impl AccessEdit<'_> {
 
     /// Commits a change that only grants permissions.
     pub async fn commit_grant(self) -> Result<(), AdminError> {
+        if self.dry_run {
+            return Ok(());
+        }
         self.controller.metadata.commit(self.change).await.map(drop).map_err(AdminError::from)
     }
 
@@ -100,20 +105,22 @@ impl Controller {
         &self,
         request: &AccessRequest,
         caller: &AdminCaller,
+        dry_run: bool,
     ) -> Result<AdminReply, AdminError> {
         let body = request.body.as_ref();
+        let edit = || self.edit().map(|edit| AccessEdit { dry_run, ..edit });
         let response = match body.ok_or_else(|| AdminError::Invalid(UNKNOWN_REQUEST.to_owned()))? {
             Body::List(_) => Ok(self.access_list()),
             Body::Why(why) => self.access_why(why, caller),
             Body::Enforce(enforce) => self.enforce(*enforce, caller).await,
-            Body::UserAdd(add) => self.user_add(add, &caller.restored).await,
-            Body::UserRemove(remove) => self.user_remove(remove).await,
-            Body::UserGrant(grant) => self.user_grant(grant).await,
-            Body::RolePut(put) => self.role_put(put).await,
+            Body::UserAdd(add) => self.user_add(edit()?, add, &caller.restored).await,
+            Body::UserRemove(remove) => self.user_remove(edit()?, remove).await,
+            Body::UserGrant(grant) => self.user_grant(edit()?, grant).await,
+            Body::RolePut(put) => self.role_put(edit()?, put).await,
             Body::RoleRemove(remove) => self.role_remove(&remove.name).await,
             Body::CertificateIssue(issue) => self.certificate_issue(issue).await,
-            Body::CredentialRevoke(revoke) => self.credential_revoke(revoke).await,
-            Body::UserTokenNew(new) => self.user_token_new(new).await,
+            Body::CredentialRevoke(revoke) => self.credential_revoke(edit()?, revoke).await,
+            Body::UserTokenNew(new) => self.user_token_new(edit()?, new).await,
             Body::PasswordSet(set) => self.password_set(set).await,
             Body::WorkAssign(assign) => self.work_assign(assign).await,
             Body::LoginEnd(end) => self.login_end(end).await,
@@ -140,6 +147,7 @@ impl Controller {
             after,
             map: cluster.map.clone(),
             read_at,
+            dry_run: false,
         })
     }
 
@@ -233,11 +241,11 @@ impl Controller {
     /// The user and its `restored` credentials are added together, so that a restore can be repeated.
     async fn user_add(
         &self,
+        edit: AccessEdit<'_>,
         add: &UserAdd,
         restored: &[CredentialRecord],
     ) -> Result<AccessReply, AdminError> {
         check_name(&add.name)?;
-        let edit = self.edit()?;
         if edit.before.user(&add.name).is_some() {
             return Err(AdminError::Conflict(format!("user {} already exists", add.name)));
         }
@@ -258,9 +266,12 @@ impl Controller {
         Ok(AccessReply { users: vec![record], ..AccessReply::default() })
     }
 
-    async fn user_remove(&self, remove: &UserRemove) -> Result<AccessReply, AdminError> {
+    async fn user_remove(
+        &self,
+        edit: AccessEdit<'_>,
+        remove: &UserRemove,
+    ) -> Result<AccessReply, AdminError> {
         let name = remove.name.as_str();
-        let edit = self.edit()?;
         existing_user(&edit.before, name)?;
         let credential_ids: Vec<String> = credential_ids_of(&edit.before, CredentialOwner::User(name));
         let mut edit = edit.delete(&SystemKey::User(name.to_owned()))?;
@@ -273,8 +284,7 @@ impl Controller {
         Ok(AccessReply::default())
     }
 
-    async fn user_grant(&self, grant: &UserGrant) -> Result<AccessReply, AdminError> {
-        let edit = self.edit()?;
+    async fn user_grant(&self, edit: AccessEdit<'_>, grant: &UserGrant) -> Result<AccessReply, AdminError> {
         let record = existing_user(&edit.before, &grant.name)?;
         let roles = updated_roles(&edit.before, &record.roles, grant.add.iter(), &grant.take)?;
         let record = UserRecord { roles, ..record };
@@ -292,10 +302,9 @@ impl Controller {
         Ok(AccessReply::default())
     }
 
-    async fn role_put(&self, put: &RolePut) -> Result<AccessReply, AdminError> {
+    async fn role_put(&self, edit: AccessEdit<'_>, put: &RolePut) -> Result<AccessReply, AdminError> {
         let role = put.role.clone().unwrap_or_default();
         check_role(&role)?;
-        let edit = self.edit()?;
         let is_new = edit.before.roles().all(|known| known.name != role.name);
         if !is_new && !put.replace {
             return Err(AdminError::Conflict(format!("role {} already exists", role.name)));

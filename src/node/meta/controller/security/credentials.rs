@@ -71,9 +71,9 @@ impl Controller {
 
     pub(crate) async fn credential_revoke(
         &self,
+        mut edit: AccessEdit<'_>,
         request: &CredentialRevoke,
     ) -> Result<AccessReply, AdminError> {
-        let mut edit = self.edit()?;
         // Tokens and passwords are checked even when permissions are not enforced, so they can always be
         // revoked.
         let is_certificate = match &request.whose {
@@ -118,8 +118,11 @@ impl Controller {
         for id in ids {
             edit = edit.delete(&SystemKey::Credential(id))?;
         }
+        let dry_run = edit.dry_run;
         edit.commit_revocation().await?;
-        tracing::warn!(whose = ?request.whose, "credentials were revoked");
+        if !dry_run {
+            tracing::warn!(whose = ?request.whose, "credentials were revoked");
+        }
         Ok(AccessReply { credentials: revoked, ..AccessReply::default() })
     }
 

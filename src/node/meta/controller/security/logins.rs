@@ -46,13 +46,16 @@ pub struct LoginCertificates {
 }
 
 impl Controller {
-    pub(crate) async fn user_token_new(&self, request: &UserTokenNew) -> Result<AccessReply, AdminError> {
+    pub(crate) async fn user_token_new(
+        &self,
+        edit: AccessEdit<'_>,
+        request: &UserTokenNew,
+    ) -> Result<AccessReply, AdminError> {
         if !(1..=USER_TOKEN_MAX_MS).contains(&request.ttl_ms) {
             return Err(AdminError::Invalid(
                 "the lifetime of a token must be greater than zero and at most ten years".to_owned(),
             ));
         }
-        let edit = self.edit()?;
         existing_user(&edit.before, &request.user)?;
         let (token, now_ms) = (UserToken::generate(&self.secrets), self.clock.wall_ms());
         let record = CredentialRecord {
@@ -64,7 +67,11 @@ impl Controller {
             expires_at_ms: now_ms + request.ttl_ms,
             ..CredentialRecord::default()
         };
-        self.with_credential(edit, &record)?.commit_grant().await?;
+        let edit = self.with_credential(edit, &record)?;
+        if edit.dry_run {
+            return Ok(AccessReply::default());
+        }
+        edit.commit_grant().await?;
         tracing::info!(user = request.user, id = token.id, "a user token was created");
         let reply = self.credential_reply(&record)?;
         Ok(AccessReply { token: Some(Secret { text: token.to_string() }.into()), ..reply })

@@ -409,6 +409,7 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
     // The request is either unknown, or has its permission in `request_rules`.
     let Some(body) = &admin.body else { return Ok(()) };
     let verb = match body {
+        Body::DryRun(change) => return admin_permissions(change, check),
         // Admitting a node gives that node access to everything.
         Body::TokenNew(_) | Body::TokenRevoke(_) | Body::SecretRotate(_) => Verb::Access,
         Body::ConfigSet(_) | Body::ClassProgress(_) => Verb::Config,

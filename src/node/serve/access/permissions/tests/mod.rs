@@ -136,6 +136,7 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("secret rotate", admin(Admin::SecretRotate(Default::default()))),
         ("token list", admin(Admin::TokenList(Default::default()))),
         ("config set", admin(Admin::ConfigSet(Default::default()))),
+        ("config set, dry run", admin(Admin::ConfigSet(Default::default()).or_dry_run(true))),
         ("config get", admin(Admin::ConfigGet(Default::default()))),
         ("class change", admin(Admin::ClassChange(Default::default()))),
         (
@@ -270,6 +271,7 @@ token revoke: admin
 secret rotate: admin
 token list: admin operator backup monitor
 config set: admin operator
+config set, dry run: admin operator
 config get: admin operator backup monitor
 class change: admin operator
 class discard: admin

@@ -51,6 +51,23 @@ export class Cluster {
     await this.#serve(['--join', this.node('n1').address, '--token', token, ...options]);
   }
 
+  /** Waits until every shard is replicated, and no job is left. Until then, a healthy shard cannot be moved. */
+  idle() {
+    return until('the cluster is healthy and idle', async () => {
+      const { cluster: health, migrations } = await this.json('v1/monitor');
+      const { replicas: metaReplicas } = await this.json('v1/shards/s0');
+      const { records: jobs } = await this.json('v1/meta?prefix=_/jobs/');
+      return (
+        metaReplicas?.length === this.nodes.size &&
+        jobs?.length === 0 &&
+        health.nodes_up === this.nodes.size &&
+        !health.under_replicated &&
+        !health.leaderless &&
+        migrations.every((/** @type {any} */ one) => one.settled)
+      );
+    });
+  }
+
   /** @param {string[]} options */
   async #serve(options) {
     const name = `n${this.nodes.size + 1}`;
@@ -96,12 +113,13 @@ export class Cluster {
   }
 
   /**
-   * Runs a line that the page offers for copying.
+   * Runs a line that the page offers for copying, in the directory of the cluster, and confirms its questions.
    * @param {string} line
    */
   async shell(line) {
     const env = { ...this.environment, NOMAD, NOMAD_TOKEN: this.token };
-    return (await promisify(execFile)('bash', ['-c', `nomad() { "$NOMAD" "$@"; }; ${line}`], { env })).stdout;
+    const script = `nomad() { "$NOMAD" --yes "$@"; }; ${line}`;
+    return (await promisify(execFile)('bash', ['-c', script], { env, cwd: this.directory })).stdout;
   }
 
   /**
@@ -122,6 +140,16 @@ export class Cluster {
    */
   async json(path) {
     return (await this.fetch(path)).json();
+  }
+
+  /**
+   * @param {string} path
+   * @param {object} body
+   * @returns {Promise<any>}
+   */
+  async post(path, body = {}) {
+    const response = await this.fetch(path, { method: 'POST', body: JSON.stringify(body) });
+    return response.ok ? response.json() : assert.fail(`${path}: ${await response.text()}`);
   }
 
   /** @param {string} name */

@@ -18,20 +18,7 @@ before(async () => {
   for (let joined = 0; joined < 3; joined++) await cluster.join();
   await cluster.nomad(['user', 'add', 'ann', '--role', 'monitor', '--role', 'reader']);
   await cluster.nomad(['user', 'password', 'ann'], `${PASSWORD}\n`);
-  // A shard counts as healthy before the job that replicates it has ended, but cannot be moved until then.
-  await until('the cluster is healthy and idle', async () => {
-    const { cluster: health, migrations } = await cluster.json('v1/monitor');
-    const { replicas: metaReplicas } = await cluster.json('v1/shards/s0');
-    const { records: jobs } = await cluster.json('v1/meta?prefix=_/jobs/');
-    return (
-      metaReplicas.length === 4 &&
-      jobs.length === 0 &&
-      health.nodes_up === 4 &&
-      !health.under_replicated &&
-      !health.leaderless &&
-      migrations.every((/** @type {any} */ one) => one.settled)
-    );
-  });
+  await cluster.idle();
 });
 after(() => Promise.all([browser.close(), cluster.stop()]));
 
@@ -323,6 +310,7 @@ test('every screen and every dry run works with live responses', async (t) => {
     for (const name of names) {
       await button(page, name).click();
       if (name.startsWith('Remove')) await page.locator('dialog [type=checkbox]').check();
+      if (name === 'Limit rate') await page.getByLabel('MiB per second').fill('5');
       await page.locator('.dry-run[aria-busy=false]').waitFor();
       await assertSound(page, name);
       assert.deepEqual(await page.locator('dialog .failure').allInnerTexts(), [], name);

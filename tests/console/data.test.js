@@ -254,7 +254,6 @@ test('change a setting, undo the change, and see both in the history', async (t)
   const input = page.getByLabel('Value', { exact: true });
   await button(page, 'Change undo_window_ms').click();
   await input.fill(MARKUP);
-  await button(page, 'Save').click();
   await page.locator('dialog .failure').getByText(MARKUP).first().waitFor();
   await input.fill('90s');
   const command = await page.locator('dialog section code').innerText();
@@ -270,7 +269,8 @@ test('change a setting, undo the change, and see both in the history', async (t)
   await page.locator('.dry-run[aria-busy=false]').waitFor();
   await cluster.shell(command);
   await button(page, 'Save').click();
-  await page.getByText('the setting has changed since you opened it').waitFor();
+  await page.locator('dialog .failure').waitFor();
+  await page.locator('.dry-run .facts').getByText('90s').waitFor();
   assert.equal(await value(), 90_000, 'a value that the user has not seen is not replaced');
 });
 

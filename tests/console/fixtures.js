@@ -76,6 +76,9 @@ function slowRequests(tail, failed) {
 }
 
 /** @param {string} tail */
+const dryRun = (tail) => ({ summary: `something would change${tail}`, warnings: [`something would be lost${tail}`] });
+
+/** @param {string} tail */
 function settings(tail) {
   const doc = `record reads and writes that take longer than this; 0: only traced ones${tail}`;
   const slow = { name: 'slow_ms', value: 20, text: '20ms', default: 100, unit: 'ms', doc, allowed: 'from 0 to 1h' };
@@ -89,7 +92,12 @@ function settings(tail) {
     doc: 'voters per shard',
   };
   const changes = [{ at_ms: NOW_MS, name: 'slow_ms', old: null, new: `20ms${tail}`, user: `ann${tail}` }];
-  return { config: { settings: [replicas, slow] }, 'config/slow_ms': slow, 'config/history': { changes } };
+  return {
+    config: { settings: [replicas, slow] },
+    'config/slow_ms': slow,
+    'config/slow_ms?dry_run': dryRun(tail),
+    'config/history': { changes },
+  };
 }
 
 /**
@@ -111,11 +119,11 @@ function definitions(tail, failed) {
   const examples = [`/person/7${tail}: email is missing`];
   return {
     schemas: { schemas: [schema] },
-    'schemas/person': schema,
+    'schemas/person?dry_run': dryRun(tail),
     'schemas/person/versions': { schemas: [{ ...schema, version: 1, text: '{"title": "person"}' }, schema] },
     'schemas/person/check': { rows: 9, index_entries: 8, invalid_rows: 1, wrong_entries: 0, examples },
     views: { views: [view] },
-    'views/by-city': view,
+    'views/by-city?dry_run': dryRun(tail),
   };
 }
 

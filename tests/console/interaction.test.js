@@ -157,7 +157,7 @@ test('a change of a setting shows its warning', async (t) => {
   assert.equal(await button(page, 'Change replicas').count(), 0);
   await page.getByLabel('Value', { exact: true }).fill('1s');
   const [request] = await Promise.all([
-    page.waitForRequest((one) => one.method() === 'PUT'),
+    page.waitForRequest((one) => one.method() === 'PUT' && !one.url().includes('dry_run')),
     button(page, 'Save').click(),
   ]);
   assert.deepEqual([request.headers()['if-match'], request.postDataJSON()], ['"7"', { value: '1s' }]);

@@ -100,7 +100,8 @@ export class Mock {
       const body = await readFile(join(SOURCE, path.slice(ASSETS.length))).catch(() => undefined);
       return body && { status: 200, body, headers: { 'Content-Type': TYPES[extname(path)] } };
     }
-    const recorded = (query.has('shard') && replies[`${path}?shard`]) || replies[path];
+    const variant = ['shard', 'dry_run'].find((name) => query.has(name));
+    const recorded = replies[`${path}?${variant}`] ?? replies[path];
     if (recorded) return recorded;
     if (path === 'v1/browse/keys') return this.#keys(query);
     return path === 'v1/browse/key' ? this.#key(query) : undefined;

@@ -49,10 +49,11 @@ test('jobs show their progress, keep hostile text as text, and offer their actio
     { ...job, id: 2, state: 'stopped', ended_at_ms: null, error: HOSTILE, actions: ['resume', 'cancel', 'forget'] },
     { ...job, id: 3, ...running, ended_at_ms: null, actions: ['pause', 'cancel', 'forget'] },
   ];
-  const { page, mock } = await start(t, 'healthy', '#/jobs', ({ scenario: { replies } }) => {
+  const { page } = await start(t, 'healthy', '#/jobs', ({ scenario: { replies } }) => {
     replies['v1/jobs'] = { status: 200, body: { jobs } };
-    replies['v1/jobs/1'] = { status: 200, body: jobs[0] };
-    replies['v1/jobs/1/undo'] = { status: 202, body: { summary: 'job 4 is queued' } };
+    const undo = { ...job, id: 4, state: 'queued', settled: false };
+    replies['v1/jobs/4'] = { status: 200, body: undo };
+    replies['v1/jobs/1/undo'] = { status: 200, body: { summary: 'would revert 3 keys', warnings: [], job: undo } };
     replies['v1/jobs/3/pause'] = { status: 200, body: { summary: 'job 3 is paused' } };
   });
   await page.getByText('Migrating 250 of 1,000').waitFor();
@@ -65,10 +66,13 @@ test('jobs show their progress, keep hostile text as text, and offer their actio
   await assertAccessible(page, 'jobs');
   await page.getByRole('button', { name: 'Pause job 3' }).click();
   await page.locator('.notice').getByText('job 3 is paused').waitFor();
-  await page.getByRole('button', { name: 'Undo job 1' }).click();
-  assert.ok(!mock.requests.includes('POST v1/jobs/1/undo'), 'an undo asks first');
+  const [first] = await Promise.all([
+    page.waitForRequest(/jobs\/1\/undo$/),
+    page.getByRole('button', { name: 'Undo job 1' }).click(),
+  ]);
+  assert.deepEqual(first.postDataJSON(), { dry_run: true }, 'an undo asks first');
   await page.locator('dialog').getByRole('button', { name: 'Undo job' }).click();
-  await page.locator('.notice').getByText('job 4 is queued').waitFor();
+  await page.locator('.notice').getByText('The undo of job 1 is queued').waitFor();
 });
 
 test('the first data is rendered within 300 ms, without a request', async (t) => {
@@ -289,7 +293,7 @@ test("a proxy's error after a write is reported as an unknown outcome", async (t
   const { page, mock } = await start(t, 'healthy', `#/${keyPath(SAMPLE_KEY)}`);
   await settled(page);
   mock.scenario.replies['v1/kv'] = { status: 502, body: '<h1>Bad Gateway</h1>' };
-  await page.getByRole('button', { name: 'Delete' }).click();
+  await page.getByRole('button', { name: 'Delete', exact: true }).click();
   await page.locator('.notice').getByText('may or may not have been applied').waitFor();
   assert.equal(mock.requests.filter((request) => request.startsWith('DELETE')).length, 1);
 });

@@ -108,6 +108,13 @@ test('a shell passes a copied key on as one argument', () => {
   assert.equal(printed, keys.map((key) => `${bytes.escape(key)}\n`).join(''));
 });
 
+test('a shell passes on any text as it is shown', () => {
+  const texts = [...samples(400)].flatMap((sample) => bytes.toText(sample)?.replaceAll('\0', '') ?? []);
+  const words = texts.map((text) => bytes.escape(bytes.quote(text), '\\\n'));
+  const printed = execFileSync('bash', ['-c', `printf '%s\\0' ${words.join(' ')}`], { encoding: 'utf8' });
+  assert.deepEqual(printed.split('\0').slice(0, -1), texts);
+});
+
 test('timestamps above 2^53 are not rounded', () => {
   assert.equal(format.msToTimestamp(1_798_290_000_001), '117852733440131071');
   assert.equal(format.timestampToMs('117852733440131071'), 1_798_290_000_001);

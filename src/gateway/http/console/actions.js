@@ -1,12 +1,12 @@
 // The actions on nodes, shards and migrations. The server computes each dry run, and words each outcome.
 import { html, useState } from './vendor/preact.js';
 import { call, get, post, send, warningsOf } from './api.js';
-import { quote } from './bytes.js';
-import { actionDialog, openDialog } from './dialog.js';
+import { nomad, quote } from './bytes.js';
+import { actionDialog, openDialog, report } from './dialog.js';
 import { capital, count, duration, NONE, size } from './format.js';
 import { countdown, perform } from './notices.js';
 import { Guarded } from './session.js';
-import { facts, meter, prose, status, symbol, table, time, typed } from './widgets.js';
+import { facts, meter, prose, status, table, time, typed } from './widgets.js';
 
 /** @typedef {import('./cluster.js').Cluster} Cluster */
 /** @typedef {import('./cluster.js').Shard} Shard */
@@ -26,7 +26,7 @@ import { facts, meter, prose, status, symbol, table, time, typed } from './widge
 /** @param {Report} report */
 function effects({ summary, warnings, plan }) {
   const changes = plan?.changes ?? [];
-  return html`<p>${prose(summary)}</p>
+  return html`${report({ summary, warnings: [...new Set([...warnings, ...(plan?.warnings ?? [])])] })}
     ${
       plan &&
       changes.length > 0 &&
@@ -36,9 +36,6 @@ function effects({ summary, warnings, plan }) {
         ['Estimated time', duration(Math.max(1, plan.seconds) * 1000)],
       ])
     }
-    ${[...new Set([...warnings, ...(plan?.warnings ?? [])])].map(
-      (text) => html`<p>${symbol('warn')}${prose(text)}</p>`,
-    )}
     ${
       changes.length > 1 &&
       table({
@@ -62,7 +59,10 @@ function effects({ summary, warnings, plan }) {
  * @param {Outcome['undo']} [undo]
  * @returns {Promise<Outcome>}
  */
-const act = async (path, body, undo) => ({ text: (await post(path, body)).summary, undo });
+async function act(path, body, undo) {
+  const { summary, warnings } = await post(path, body);
+  return { text: summary, warnings: warnings?.join('; '), undo };
+}
 
 /**
  * The dialog for an endpoint that accepts `dry_run`.
@@ -196,12 +196,10 @@ export function MigrateDialog({ cluster: { shards, nodes }, shard: given }) {
   });
   const set = (/** @type {string} */ name) => (/** @type {string} */ value) => setChoice({ ...choice, [name]: value });
   const shard = shards.find(({ id }) => id === choice.shard) ?? shards[0];
-  const targets = nodes
-    .filter(({ id, state }) => state === 'up' && ![...shard.replicas, ...shard.learners].includes(id))
-    .map(({ id }) => id);
+  // Every node that is no voter of the meta shard is its learner, and can take over a vote.
+  const targets = nodes.filter(({ id, state }) => state === 'up' && !shard.replicas.includes(id)).map(({ id }) => id);
   const from = shard.replicas.includes(choice.from) ? choice.from : shard.replicas[0];
-  // Without a candidate, the dry run explains why the move is impossible.
-  const to = targets.includes(choice.to) ? choice.to : (targets[0] ?? shard.replicas.at(-1));
+  const to = targets.includes(choice.to) ? choice.to : targets[0];
   const p99 = Number(choice.p99) || undefined;
   const [force, forceField, flag] = useForce('Allow two replicas in one zone');
   return endpointDialog(
@@ -227,6 +225,7 @@ export function MigrateDialog({ cluster: { shards, nodes }, shard: given }) {
       ${nodes.some(({ zone }) => zone) && forceField}`,
       command: `nomad migrate --shard ${shard.id} --from ${from} --to ${to}${p99 ? ` --keep-p99 ${p99}ms` : ''}${flag}`,
       verb: 'Move',
+      incomplete: !to && `Every node that is up has a replica of ${shard.id}.`,
     },
   );
 }
@@ -254,20 +253,24 @@ export const RebalanceDialog = () =>
 const settingIn = async (response) => ({ ...(await response.json()), etag: response.headers.get('ETag') });
 
 /**
- * @param {string} name
- * @param {AbortSignal} signal
+ * @param {SettingVersion} before The request fails if the setting has changed since.
+ * @param {string | number | null} value Null restores the default.
+ * @param {import('./api.js').Options} [options]
  */
-export const readSetting = async (name, signal) => settingIn(await send('GET', `config/${name}`, { signal }));
+const sendSetting = (before, value, options) =>
+  send(value === null ? 'DELETE' : 'PUT', `config/${before.name}`, {
+    ...options,
+    headers: { 'If-Match': before.etag },
+    json: value === null ? undefined : { value },
+  });
 
 /**
- * Changes a setting unless it has changed since `before`. The undo has the same condition.
  * @param {SettingVersion} before
- * @param {string | number | null} value Null restores the default.
+ * @param {string | number | null} value
  * @returns {Promise<Outcome>}
  */
-export async function changeSetting(before, value) {
-  const options = { headers: { 'If-Match': before.etag }, json: value === null ? undefined : { value } };
-  const response = await send(value === null ? 'DELETE' : 'PUT', `config/${before.name}`, options);
+async function changeSetting(before, value) {
+  const response = await sendSetting(before, value);
   const after = await settingIn(response);
   return {
     text: `${after.name} is now ${after.text}.`,
@@ -276,28 +279,35 @@ export async function changeSetting(before, value) {
   };
 }
 
+/**
+ * The dialog that changes a setting. It replaces only the value that its dry run has shown.
+ * @param {string} name
+ * @param {string | null} value Null restores the default.
+ * @param {Omit<import('./dialog.js').Action<unknown>, 'dryRun' | 'effects' | 'run'>} action
+ */
+export const settingDialog = (name, value, action) =>
+  actionDialog({
+    ...action,
+    inputs: [value],
+    async dryRun(signal) {
+      const before = await settingIn(await send('GET', `config/${name}`, { signal }));
+      return { before, after: await (await sendSetting(before, value, { query: { dry_run: true }, signal })).json() };
+    },
+    effects: ({ before, after }) => [report(after), facts([['Current value', prose(before.text)]])],
+    run: ({ before }) => changeSetting(before, value),
+  });
+
 export function LimitDialog() {
   const [text, setText] = useState('');
-  const rate = (/** @type {number} */ bytes) => (bytes ? `${size(bytes)}/s` : 'unlimited');
-  const wanted = Number(text) * 2 ** 20;
-  return actionDialog({
+  const rate = Number(text) ? `${text}MiB` : text;
+  return settingDialog('migration_bytes_per_s', rate, {
     title: 'Limit the copy rate',
     fields: html`<label>MiB per second, or 0 for no limit<input type="number" min="0" required
-      value=${text} onInput=${typed(setText)} /></label>`,
-    dryRun: (signal) => readSetting('migration_bytes_per_s', signal),
-    effects: (current) =>
-      html`${facts([
-        ['Now', rate(current.value)],
-        ['Afterwards', text ? rate(wanted) : NONE],
-      ])}
-        <p>The limit also applies to migrations in progress.</p>`,
-    command: `nomad migrate limit ${text === '0' ? 0 : `${text || 'N'}MiB/s`}`,
+      value=${text} onInput=${typed(setText)} /></label>
+      <p class="muted">The limit also applies to migrations in progress.</p>`,
+    command: nomad('migrate limit', [Number(text) ? `${rate}/s` : rate]),
     verb: 'Set limit',
     incomplete: !text,
-    run: async (current) => ({
-      ...(await changeSetting(current, wanted)),
-      text: `The copy rate is now ${rate(wanted)}.`,
-    }),
   });
 }
 

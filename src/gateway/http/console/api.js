@@ -20,6 +20,9 @@ export const LONG_REQUEST = { headers: { 'Nomad-Timeout-Ms': '60000' }, timeoutM
 /** Whether a request has found that the login is no longer valid. */
 export const loginExpired = signal(false);
 
+/** Counts the requests that were denied, each of which can mean that the user's permissions have changed. */
+export const denials = signal(0);
+
 /** A failed request, in the three parts that the CLI prints. */
 export class ApiError extends Error {
   /**
@@ -35,6 +38,8 @@ export class ApiError extends Error {
     this.code = problem.code;
     this.outcomeUnknown = problem.outcome === 'unknown';
     this.requestId = problem.request_id;
+    /** Whether the same request can succeed a moment later. */
+    this.isTransient = [0, 429, 502, 503, 504].includes(status);
   }
 }
 
@@ -70,6 +75,7 @@ export async function send(method, path, options = {}) {
   });
   if (response.ok) return response;
   if (response.status === 401 && path !== 'session') loginExpired.value = true;
+  if (response.status === 403) denials.value++;
   const problem = await response.json().catch(() => null);
   const foreign = { error: `the request failed with HTTP status ${response.status}`, outcome };
   throw new ApiError(response.status, typeof problem?.error === 'string' ? problem : foreign);

@@ -10,7 +10,7 @@ import { frozen } from './resource.js';
 import { link, route } from './route.js';
 import { imported, importScreen, MORE, SCREENS, TABS } from './screens.js';
 import { Login, logoutError } from './screens/login.js';
-import { can, firstData, Missing, whoami } from './session.js';
+import { can, firstData, followIdentity, Missing, whoami } from './session.js';
 import { Failure, Heading, loaded, prose, status, symbol } from './widgets.js';
 
 async function logOut() {
@@ -143,14 +143,16 @@ function Console() {
   }, [screen, id, selected, isLoading]);
   useEffect(() => {
     addEventListener('keydown', handleKey);
-    const stopPolling = can('monitor') ? startPolling() : undefined;
+    const stopFollowing = followIdentity();
     return () => {
       removeEventListener('keydown', handleKey);
-      stopPolling?.();
+      stopFollowing();
       clearNotices();
       dialog.value = null;
     };
   }, []);
+  const monitors = can('monitor');
+  useEffect(() => (monitors ? startPolling() : undefined), [monitors]);
   return html`<${Header} screen=${screen} />
     <${Banner} screen=${screen} />
     <main class=${stale.value ? 'stale' : ''}><${Screen} key=${name} name=${name} /></main>
@@ -158,6 +160,9 @@ function Console() {
     ${dialog.value}`;
 }
 
-const App = () => (whoami.value && !loginExpired.value ? html`<${Console} />` : html`<${Login} />`);
+/** When a login ends, the console is only hidden, so that the same user gets the drafts and undos back. */
+const App = () =>
+  html`${(!whoami.value || loginExpired.value) && html`<${Login} />`}
+    ${whoami.value && !logoutError.value && html`<div hidden=${loginExpired.value}><${Console} /></div>`}`;
 
 render(html`<${App} />`, /** @type {HTMLElement} */ (document.getElementById('app')));

@@ -158,21 +158,43 @@ export function unescape(text) {
 }
 
 /**
- * Returns the text of a value only if a text area shows all of it and returns it unchanged. A text area would, for
- * example, turn a carriage return into a newline.
+ * Returns the text of a value, unless a text area would change it, as it does a carriage return, or would show it in
+ * another order.
  * @param {Bytes} bytes
  */
 export function editableText(bytes) {
   const text = toText(bytes);
-  return text !== null && !runs(text, '\n\t\\').some((run) => run.escaped) ? text : null;
+  return text === null || /(?![\n\t])[\p{Cc}\u202a-\u202e\u2066-\u2069]/u.test(text) ? null : text;
 }
 
 /**
- * Quotes one argument for a POSIX shell.
+ * Whether `escape` would change any character that is not in `keep`.
+ * @param {Bytes | string} data
+ * @param {string} [keep]
+ */
+export const hasSpecial = (data, keep) => runs(data, keep).some((run) => run.escaped);
+
+/**
+ * Quotes one argument for a POSIX shell. The result has no invisible character, so it can be copied as it is shown.
  * @param {string} text
  */
-export const quote = (text) =>
-  /^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+export function quote(text) {
+  if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text)) return text;
+  if (!hasSpecial(text, '\\\n')) return `'${text.replaceAll("'", "'\\''")}'`;
+  const bytesOf = (/** @type {string} */ char) => Array.from(fromText(char), (byte) => `\\x${hex(byte)}`).join('');
+  return `$'${text.replace(new RegExp(`${SPECIAL.source}|'`, 'gu'), bytesOf)}'`;
+}
+
+/**
+ * A `nomad` command in which no operand can be taken for an option.
+ * @param {string} verb Such as `user add`.
+ * @param {string[]} operands
+ * @param {string[]} options
+ */
+export function nomad(verb, operands, options = []) {
+  const separator = operands.some((operand) => /^-./.test(operand)) ? ['--'] : [];
+  return ['nomad', ...verb.split(' '), ...options, ...separator, ...operands].map(quote).join(' ');
+}
 
 /**
  * A `nomad` command for exactly this key.
@@ -181,9 +203,11 @@ export const quote = (text) =>
  * @param {string[]} options
  * @param {string[]} values Arguments that follow the key.
  */
-export function keyCommand(verb, key, options = [], values = []) {
-  const escaped = runs(key).some((run) => run.escaped) ? ['--escaped'] : [];
-  const operands = [escape(key), ...values];
-  const separator = operands.some((operand) => operand.startsWith('-')) ? ['--'] : [];
-  return ['nomad', ...verb.split(' '), ...escaped, ...options, ...separator, ...operands].map(quote).join(' ');
-}
+export const keyCommand = (verb, key, options = [], values = []) =>
+  nomad(verb, [escape(key), ...values], hasSpecial(key) ? ['--escaped', ...options] : options);
+
+/**
+ * The options that select exactly this prefix.
+ * @param {Bytes} prefix
+ */
+export const prefixOptions = (prefix) => [`--prefix=${escape(prefix)}`, ...(hasSpecial(prefix) ? ['--escaped'] : [])];

@@ -3,7 +3,7 @@
 // The page polls instead of streaming, because a browser allows only six HTTP/1 connections to one host.
 import { signal } from './vendor/preact.js';
 import { announce } from './announce.js';
-import { get } from './api.js';
+import { ApiError, get, loginExpired } from './api.js';
 import { frozen, revision } from './resource.js';
 import { firstData } from './session.js';
 
@@ -217,13 +217,13 @@ function announceChanges(before, { problems }) {
   if (before.problems.length && !problems.length) announce('The cluster is healthy.');
 }
 
-/** Polls until the returned function is called. */
+/** Polls until the returned function is called, which also discards the state. */
 export function startPolling() {
   const controller = new AbortController();
   let misses = 0;
   let busy = false;
   async function poll() {
-    if (busy || document.hidden || frozen.peek()) return;
+    if (busy || document.hidden || frozen.peek() || loginExpired.peek()) return;
     busy = true;
     const before = cluster.peek();
     try {
@@ -237,7 +237,8 @@ export function startPolling() {
     } catch (error) {
       if (controller.signal.aborted) return;
       pollError.value = /** @type {Error} */ (error);
-      if (++misses === MISSES_MAX) announce('The node is not responding.');
+      if (error instanceof ApiError && [401, 403].includes(error.status)) misses = 0;
+      else if (++misses === MISSES_MAX) announce('The node is not responding.');
     }
     stale.value = misses >= MISSES_MAX;
     busy = false;
@@ -250,5 +251,6 @@ export function startPolling() {
     controller.abort();
     clearInterval(timer);
     unsubscribe();
+    [cluster.value, stale.value, pollError.value] = [null, false, undefined];
   };
 }

@@ -1,6 +1,7 @@
 // The keyboard shortcuts, which are those of `nomad top`. The user can disable them (WCAG 2.1.4).
 import { html } from './vendor/preact.js';
 import { announce } from './announce.js';
+import { loginExpired } from './api.js';
 import { closeDialog, Dialog, dialog, openDialog } from './dialog.js';
 import { shortcuts, theme } from './preferences.js';
 import { frozen } from './resource.js';
@@ -105,6 +106,7 @@ function actionFor(key, target) {
 /** @param {KeyboardEvent} event */
 export function handleKey(event) {
   if (shortcuts.value !== 'on' || dialog.value || event.ctrlKey || event.metaKey || event.altKey) return;
+  if (loginExpired.value) return;
   // A held key must not undo one action after another.
   if (event.repeat && event.key === 'u') return;
   const action = actionFor(event.key, /** @type {HTMLElement} */ (event.target));

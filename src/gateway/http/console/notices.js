@@ -1,6 +1,7 @@
 // Notices about finished actions. A reversible action offers Undo with a countdown, instead of asking beforehand.
 import { html, signal, useEffect, useRef, useState } from './vendor/preact.js';
 import { announce } from './announce.js';
+import { loginExpired } from './api.js';
 import { duration } from './format.js';
 import { revision } from './resource.js';
 import { Failure, prose, symbol } from './widgets.js';
@@ -14,6 +15,7 @@ import { Failure, prose, symbol } from './widgets.js';
  */
 /** @typedef {Outcome & { id: number, lifeMs: number, error?: Error }} Notice */
 
+/** A notice that offers an undo does not count, because dropping it could lose the only copy of a value. */
 const NOTICES_MAX = 3;
 const PLAIN_MS = 6000;
 const UNDO_MS = 30_000;
@@ -25,19 +27,43 @@ let lastId = 0;
 /** @param {Outcome & { error?: Error }} outcome */
 export function notify(outcome) {
   const lifeMs = outcome.lifeMs ?? (outcome.error ? Infinity : outcome.undo || outcome.warnings ? UNDO_MS : PLAIN_MS);
-  notices.value = [...notices.value, { ...outcome, lifeMs, id: ++lastId }].slice(-NOTICES_MAX);
+  // A failure that repeats itself leaves one notice.
+  const isRepeated = (/** @type {Notice} */ old) => old.lifeMs === Infinity && !old.error && old.text === outcome.text;
+  const all = [...notices.value.filter((old) => !isRepeated(old)), { ...outcome, lifeMs, id: ++lastId }];
+  const surplus = all.filter(({ undo }) => !undo).slice(0, -NOTICES_MAX);
+  notices.value = all.filter((notice) => !surplus.includes(notice));
   const sentences = [outcome.text, outcome.warnings, outcome.undo && 'You can undo this.'];
   if (!outcome.error) announce(sentences.filter(Boolean).join(' '));
+}
+
+/** @type {{ button?: Element | null, isRepeat?: boolean }} */
+let lastClick = {};
+addEventListener(
+  'click',
+  ({ target, detail }) =>
+    (lastClick = { button: /** @type {Element} */ (target).closest('button'), isRepeat: detail > 1 }),
+  { capture: true },
+);
+const busyButtons = new Set();
+
+/**
+ * Runs the action of the button that was just pressed, unless it is still running. The second click of a double click
+ * is ignored too, because another button may have moved under the pointer.
+ * @param {() => Promise<unknown>} action
+ */
+export async function once(action) {
+  const { button, isRepeat } = lastClick;
+  if (isRepeat || busyButtons.has(button)) return;
+  busyButtons.add(button);
+  await action().finally(() => busyButtons.delete(button));
+  revision.value++;
 }
 
 /**
  * Runs an action without a dialog, and reports its outcome.
  * @param {() => Promise<Outcome>} action
  */
-export async function perform(action) {
-  notify(await action().catch((error) => ({ text: '', error })));
-  revision.value++;
-}
+export const perform = (action) => once(() => action().then(notify, (error) => notify({ text: '', error })));
 
 export const clearNotices = () => (notices.value = []);
 
@@ -45,31 +71,37 @@ export const clearNotices = () => (notices.value = []);
 function NoticeView({ notice }) {
   const { text, warnings, undo, error, lifeMs } = notice;
   const [leftMs, setLeft] = useState(lifeMs);
+  const [failure, setFailure] = useState(/** @type {Error | null} */ (null));
   const element = useRef(/** @type {HTMLElement | null} */ (null));
+  // Once the user has asked for the undo, the notice stays until that has succeeded.
+  const isWanted = useRef(false);
   const dismiss = () => (notices.value = notices.value.filter((other) => other !== notice));
   useEffect(() => {
     let left = lifeMs;
+    element.current?.scrollIntoView({ block: 'nearest' });
     const timer = setInterval(() => {
-      // The countdown waits for a user who is about to act on the notice (WCAG 2.2.1).
-      if (element.current?.matches(':hover, :focus-within')) return;
+      // The countdown waits for a user who is about to act on the notice (WCAG 2.2.1), or who must log in first.
+      if (element.current?.matches(':hover, :focus-within') || isWanted.current || loginExpired.peek()) return;
       setLeft((left -= TICK_MS));
       if (left <= 0) dismiss();
     }, TICK_MS);
     return () => clearInterval(timer);
   }, []);
-  const revert = () => {
-    dismiss();
-    if (undo) perform(undo);
-  };
+  async function revert() {
+    isWanted.current = true;
+    setFailure(null);
+    await undo?.().then((outcome) => (dismiss(), notify(outcome)), setFailure);
+  }
   const warning = warnings && html`<br />${symbol('warn')}${prose(warnings)}`;
   return html`<div class="notice" ref=${element}>
     ${error ? html`<${Failure} error=${error} />` : html`<p>${prose(text)}${warning}</p>`}
     ${
       undo &&
-      html`<button type="button" class="primary" data-undo onClick=${revert}>
-      Undo ${countdown(leftMs)}</button>`
+      html`<button type="button" class="primary" data-undo onClick=${() => once(revert)}>
+      Undo ${leftMs < Infinity && !failure && countdown(leftMs)}</button>`
     }
     <button type="button" class="quiet" onClick=${dismiss}>Dismiss</button>
+    ${failure && html`<${Failure} error=${failure} />`}
   </div>`;
 }
 

@@ -1,5 +1,8 @@
 // A hook that loads data for a component, cancels outdated requests, and refreshes while the page is live.
 import { signal, useEffect, useState } from './vendor/preact.js';
+import { ApiError, loginExpired } from './api.js';
+
+const RETRY_MS = 1000;
 
 /** Whether the user has frozen the display. */
 export const frozen = signal(false);
@@ -14,7 +17,7 @@ export const revision = signal(0);
 
 /**
  * The previous data stays until new data arrives, so that the layout does not jump. After a failure, it stays only if
- * it was loaded for the same inputs.
+ * it was loaded for the same inputs. A transient failure is retried.
  * @template T
  * @param {(cancelled: AbortSignal) => Promise<T>} load
  * @param {unknown[]} inputs Everything that `load` depends on, as JSON values.
@@ -27,7 +30,8 @@ export function useResource(load, inputs, refreshMs) {
   useEffect(() => {
     const controller = new AbortController();
     let timer = 0;
-    const refresh = () => (document.hidden || frozen.peek() ? (timer = window.setTimeout(refresh, 1000)) : run());
+    const isPaused = () => document.hidden || loginExpired.peek() || (refreshMs && frozen.peek());
+    const refresh = () => (isPaused() ? (timer = window.setTimeout(refresh, RETRY_MS)) : run());
     async function run() {
       const outcome = await load(controller.signal).then(
         (data) => ({ data }),
@@ -35,7 +39,8 @@ export function useResource(load, inputs, refreshMs) {
       );
       if (controller.signal.aborted) return;
       setState((before) => ({ key, data: before.key === key ? before.data : undefined, ...outcome }));
-      if (refreshMs) timer = window.setTimeout(refresh, refreshMs);
+      const mayRecover = 'error' in outcome && outcome.error instanceof ApiError && outcome.error.isTransient;
+      if (refreshMs || mayRecover) timer = window.setTimeout(refresh, refreshMs ?? RETRY_MS);
     }
     run();
     return () => {

@@ -1,7 +1,9 @@
 // The current user, and the controls that depend on that user's permissions.
 import { html, signal } from './vendor/preact.js';
-import { quote } from './bytes.js';
+import { denials, get, loginExpired } from './api.js';
+import { nomad } from './bytes.js';
 import { notify } from './notices.js';
+import { revision } from './resource.js';
 import { Command, prose } from './widgets.js';
 
 /** @typedef {'monitor' | 'operate' | 'config' | 'access'} Permission */
@@ -24,6 +26,40 @@ export const firstData = JSON.parse(document.getElementById('first-data')?.textC
 /** Null until the user has logged in. */
 export const whoami = signal(firstData.whoami);
 
+const IDENTITY_MS = 5000;
+
+/**
+ * Makes the page that of `user`.
+ * @param {Whoami} user
+ */
+export function adopt(user) {
+  const before = whoami.peek();
+  // Reloading discards everything that the previous user was allowed to see.
+  if (before && before.user !== user.user) return location.reload();
+  const isSame =
+    JSON.stringify([before?.roles, before?.permissions]) === JSON.stringify([user.roles, user.permissions]);
+  if (isSame && !loginExpired.peek()) return;
+  whoami.value = user;
+  loginExpired.value = false;
+  revision.value++;
+}
+
+/** Asks who the user is now. The cookie is shared with other tabs, and roles can change at any time. */
+export const checkIdentity = () => get('whoami').then(adopt, () => {});
+
+/** Follows the user's identity and permissions until the returned function is called. */
+export function followIdentity() {
+  const controller = new AbortController();
+  const timer = setInterval(() => document.hidden || loginExpired.peek() || checkIdentity(), IDENTITY_MS);
+  const unsubscribe = denials.subscribe((count) => void (count && checkIdentity()));
+  addEventListener('focus', checkIdentity, { signal: controller.signal });
+  return () => {
+    controller.abort();
+    clearInterval(timer);
+    unsubscribe();
+  };
+}
+
 /** The least powerful built-in role that has each permission. */
 const ROLES = { monitor: 'monitor', operate: 'operator', config: 'operator', access: 'admin' };
 
@@ -42,7 +78,7 @@ export function Missing({ permission, consequence }) {
   if (can(permission)) return null;
   return html`<div class="panel missing">
     <p><span class="strong">${consequence}</span> ${prose(denial(permission))}</p>
-    <${Command} text="nomad user grant ${quote(whoami.value?.user ?? '')} ${ROLES[permission]}" />
+    <${Command} text=${nomad('user grant', [whoami.value?.user ?? '', ROLES[permission]])} />
   </div>`;
 }
 

@@ -1,13 +1,14 @@
 // Reads and writes single keys. No read renews a key. A write applies only to the version that the user saw, and that of
 // a plain value can be undone.
-import { absent, ApiError, get, send } from './api.js';
+import { absent, ApiError, call, get, send } from './api.js';
 import { escapeName, field, startsWith, toBase64 } from './bytes.js';
+import { notify } from './notices.js';
 
 /** @typedef {import('./bytes.js').Bytes} Bytes */
 /** @typedef {import('./notices.js').Outcome} Outcome */
 /**
- * `expiresAtMs` is 0 for a value that never expires, and null for one that gets the TTL of its class.
- * @typedef {{ bytes: Bytes, expiresAtMs: number | null }} Content
+ * `expiresAtMs` is 0 for a value that never expires, and null for one that gets `ttlMs`, or else the TTL of its class.
+ * @typedef {{ bytes: Bytes, expiresAtMs: number | null, ttlMs?: number }} Content
  */
 /**
  * `bytes` may be only the start of a value. A collection has `length`, and one page of `elements`.
@@ -20,9 +21,11 @@ import { escapeName, field, startsWith, toBase64 } from './bytes.js';
 export const SHOWN_BYTES = 65_536;
 /** Enough for the largest value on a slow connection. */
 const TRANSFER_MS = 120_000;
+/** How long an available write waits for the current version. */
+const CHECK_MS = '2000';
 
-const changed = () =>
-  new ApiError(0, { error: 'the key has changed since you opened it; nothing was changed', try: 'Press Refresh.' });
+export const changed = () =>
+  new ApiError(412, { error: 'the key has changed since you opened it; nothing was changed' });
 
 /**
  * Reads a key of any type. Returns null if it does not exist.
@@ -93,20 +96,29 @@ export const isAvailable = (owner) => owner?.options.writes === 'available';
  * @param {Bytes} key
  * @param {Content | null} content Null deletes the key.
  * @param {string | null} expected Null expects that the key is absent.
+ * @param {AbortSignal} [dryRun] Makes a put a dry run, which this signal cancels.
  * @returns {Promise<string | null | undefined>}
  */
-async function write(key, content, expected) {
+export async function write(key, content, expected, dryRun) {
   /** @type {Record<string, string>} */
   let headers = expected ? { 'If-Match': `"${expected}"` } : { 'If-None-Match': '*' };
   if (isAvailable(classOf(await dataClasses(), key))) {
-    // This check misses a write that arrives just after it, which the class then merges by its own rules.
-    if (((await read(key))?.ts ?? null) !== expected) throw changed();
+    // This check misses a write that arrives just after it, which the class then merges by its own rules. It is
+    // skipped without a quorum, because the class exists to accept writes at such a time.
+    const options = { query: { key_b64: toBase64(key) }, headers: { 'Nomad-Timeout-Ms': CHECK_MS }, signal: dryRun };
+    const current = await call('GET', 'browse/key', options).catch((error) =>
+      error.code === 'unavailable' ? { ts: expected } : absent(error),
+    );
+    if ((current?.ts ?? null) !== expected) throw changed();
     headers = {};
   }
-  const query = { key_b64: toBase64(key), expires_at_ms: content?.expiresAtMs };
-  const options = { query, headers, body: content?.bytes, timeoutMs: TRANSFER_MS };
-  const response = await send(content ? 'PUT' : 'DELETE', 'kv', options);
-  if (response.status === 202) return undefined;
+  const expiry = { expires_at_ms: content?.expiresAtMs, ttl_ms: content?.ttlMs };
+  const query = { key_b64: toBase64(key), ...expiry, dry_run: dryRun && true };
+  const options = { query, headers, body: content?.bytes, timeoutMs: TRANSFER_MS, signal: dryRun };
+  const response = await send(content ? 'PUT' : 'DELETE', 'kv', options).catch((error) => {
+    throw error.status === 412 ? changed() : error;
+  });
+  if (dryRun || response.status === 202) return undefined;
   return content ? (await response.json()).ts : null;
 }
 
@@ -121,11 +133,26 @@ async function write(key, content, expected) {
 export async function replace(key, content, expected, verb) {
   const isCollection = expected !== null && expected.type !== 'value';
   const before = expected && !isCollection ? await complete(key, expected, null) : null;
-  const written = await write(key, content, expected?.ts ?? null);
   const name = escapeName(key.slice(0, 60)) + (key.length > 60 ? '…' : '');
   const accepted = { text: `The change to ${name} is accepted, but not committed yet.` };
+  const revert = async (/** @type {string | null} */ version) =>
+    (await write(key, before, version)) === undefined ? accepted : { text: `Undid the change to ${name}.` };
+
+  /** The undo of a write whose response was lost, which must first find out what has happened. */
+  async function revertIfApplied() {
+    const current = await read(key);
+    if (current?.ts === expected?.ts) return { text: `The change to ${name} has not been applied.` };
+    const bytes = current?.type === 'value' ? (await complete(key, current, null)).bytes : null;
+    const isOwn = content ? bytes?.length === content.bytes.length && startsWith(bytes, content.bytes) : !current;
+    if (!isOwn) throw changed();
+    return revert(current?.ts ?? null);
+  }
+
+  const written = await write(key, content, expected?.ts ?? null).catch((error) => {
+    const text = `The change to ${name} is in doubt.`;
+    if (error.outcomeUnknown && !isCollection) notify({ text, undo: revertIfApplied, lifeMs: Infinity });
+    throw error;
+  });
   if (written === undefined) return accepted;
-  const undo = async () =>
-    (await write(key, before, written)) === undefined ? accepted : { text: `Undid the change to ${name}.` };
-  return { text: `${verb} ${name}.`, undo: isCollection ? undefined : undo };
+  return { text: `${verb} ${name}.`, undo: isCollection ? undefined : () => revert(written) };
 }

@@ -1,11 +1,12 @@
-// The dialogs that change users, roles and tokens. Each dry run reads the current state and shows the difference.
+// The dialogs that change users, roles and tokens.
 import { html, useState } from '../vendor/preact.js';
 import { select, useForce } from '../actions.js';
 import { ApiError, call, get, post } from '../api.js';
-import { quote } from '../bytes.js';
-import { actionDialog, closeDialog, Dialog, openDialog } from '../dialog.js';
-import { plural } from '../format.js';
-import { Command, facts, nameField, prose, time, typed } from '../widgets.js';
+import { nomad } from '../bytes.js';
+import { closeDialog, Dialog, openDialog, report } from '../dialog.js';
+import { can, checkIdentity } from '../session.js';
+import { Command, facts, nameField, prose, typed } from '../widgets.js';
+import { requestDialog } from './request-dialog.js';
 
 /** @typedef {{ name: string, roles: string[], credentials: number }} User */
 /** @typedef {{ name: string, rules: string[], built_in: boolean }} Role */
@@ -34,18 +35,6 @@ const without = (all, others) => all.filter((one) => !others.includes(one));
 export const list = (names) => (names.length ? prose(names.join(', ')) : 'None');
 
 /**
- * @param {string} collection
- * @param {string} name
- * @param {AbortSignal} signal
- */
-async function assertUnused(collection, name, signal) {
-  /** @type {{ name: string }[]} */
-  const all = (await get(collection, {}, signal))[collection];
-  if (all.some((one) => one.name === name)) throw new ApiError(0, { error: `the name ${name} is taken` });
-  return true;
-}
-
-/**
  * Changes the roles of a user who still has the roles `before`. The undo has the same condition.
  * @param {string} name
  * @param {string[]} before
@@ -57,12 +46,13 @@ async function changeRoles(name, before, after, stop_work) {
   /** @type {User} */
   const { roles } = await get(pathOf('users', name));
   if (without(roles, before).length || without(before, roles).length) {
-    throw new ApiError(0, { error: `the roles of ${name} have changed in the meantime; nothing was changed` });
+    throw new ApiError(412, { error: `the roles of ${name} have changed in the meantime; nothing was changed` });
   }
   const json = { grant: without(after, before), revoke: without(before, after) };
   await call('POST', `${pathOf('users', name)}/roles`, { json, query: { stop_work: stop_work || null } });
+  await checkIdentity();
   const undo = async () => ({ ...(await changeRoles(name, after, before)), undo: undefined });
-  return { text: `Changed the roles of ${name}.`, undo };
+  return { text: `Changed the roles of ${name}.`, undo: can('access') ? undo : undefined };
 }
 
 /**
@@ -84,9 +74,11 @@ export function UserDialog({ user, roles }) {
     return [...new Set(rules(held))].filter((rule) => !rules(other).includes(rule));
   };
   /** @type {(verb: string, names: string[]) => string[]} */
-  const line = (verb, names) =>
-    names.length ? [['nomad user', verb, quote(name), ...names.map(quote)].join(' ')] : [];
-  return actionDialog({
+  const line = (verb, names) => (names.length ? [nomad(`user ${verb}`, [name, ...names])] : []);
+  const [path, options] = user
+    ? [`${pathOf('users', name)}/roles`, { json: { grant, revoke }, query: { stop_work: stopWork } }]
+    : ['users', { json: { name, roles: chosen } }];
+  return requestDialog(['POST', path, options], {
     title: user ? html`Roles of ${prose(name)}` : 'Add a user',
     fields: html`${!user && nameField(name, setName)}
       <div class="checks" role="group" aria-label="Roles">
@@ -98,40 +90,36 @@ export function UserDialog({ user, roles }) {
         )}
       </div>
       ${revoke.length > 0 && stopField}`,
-    inputs: [name],
-    dryRun: (signal) => (user ? get(pathOf('users', name), {}, signal) : assertUnused('users', name, signal)),
-    effects: () =>
+    effects: (result) => [
+      report(result),
       facts([
         ['Rules gained', list(rulesOnlyIn(chosen, before))],
         ['Rules lost', user && list(rulesOnlyIn(before, chosen))],
       ]),
+    ],
     command: user
-      ? [...line('grant', grant), ...line('revoke', revoke)].join(' && ') || 'nomad user ls'
-      : `nomad user add ${quote(name || 'NAME')}${chosen.map((role) => ` --role ${quote(role)}`).join('')}`,
+      ? [...line('grant', grant), ...line('revoke', revoke)].join(' && ')
+      : nomad(
+          'user add',
+          [name],
+          chosen.map((role) => `--role=${role}`),
+        ),
     verb: user ? 'Save' : 'Add user',
-    incomplete: user ? !grant.length && !revoke.length : !name,
-    async run() {
-      if (user) return changeRoles(name, before, chosen, stopWork);
-      await post('users', { name, roles: chosen });
-      return { text: `Added user ${name}.` };
-    },
+    incomplete: user ? !grant.length && !revoke.length && 'Choose other roles.' : !name,
+    ...(user ? { run: () => changeRoles(name, before, chosen, stopWork) } : { done: () => `Added user ${name}.` }),
   });
 }
 
 /** @param {{ name: string }} props */
 export function RemoveUserDialog({ name }) {
-  const [stopWork, fields] = useForce(STOP_WORK);
-  const query = { stop_work: stopWork || null };
-  return actionDialog({
+  const [stop_work, fields] = useForce(STOP_WORK);
+  return requestDialog(['DELETE', pathOf('users', name), { query: { stop_work } }], {
     title: html`Remove user ${prose(name)}`,
     fields,
-    dryRun: (signal) => /** @type {Promise<User>} */ (get(pathOf('users', name), {}, signal)),
-    effects: ({ credentials }) =>
-      html`<p>This removes the user, and revokes ${plural(credentials, 'credential')}. It cannot be undone.</p>`,
-    command: `nomad user rm ${quote(name)}`,
+    command: nomad('user rm', [name]),
     verb: 'Remove',
     danger: true,
-    run: () => call('DELETE', pathOf('users', name), { query }).then(() => ({ text: `Removed user ${name}.` })),
+    done: () => `Removed user ${name}.`,
   });
 }
 
@@ -142,19 +130,15 @@ export function RoleDialog() {
     .split('\n')
     .map((rule) => rule.trim())
     .filter(Boolean);
-  return actionDialog({
+  return requestDialog(['POST', 'roles', { json: { name, rules } }], {
     title: 'Add a role',
     fields: html`${nameField(name, setName)}
       <label>Rules, one per line<textarea rows="4" placeholder=${'read:shop/\nwrite:shop/orders/\nmonitor'}
         value=${text} onInput=${typed(setText)} /></label>`,
-    inputs: [name],
-    dryRun: (signal) => assertUnused('roles', name, signal),
-    effects: () =>
-      html`<p>This adds a role with ${plural(rules.length, 'rule')}. No user has it until you grant it.</p>`,
-    command: ['nomad role add', quote(name || 'NAME'), ...rules.map(quote)].join(' '),
+    command: nomad('role add', [name, ...rules]),
     verb: 'Add role',
     incomplete: !name || !rules.length,
-    run: () => post('roles', { name, rules }).then(() => ({ text: `Added role ${name}.` })),
+    done: () => `Added role ${name}.`,
   });
 }
 
@@ -186,8 +170,8 @@ const SecretDialog = ({ user, token }) =>
 export function TokenDialog({ users }) {
   const [user, setUser] = useState(users[0]?.name ?? '');
   const [days, setDays] = useState('30');
-  const ttl_ms = Number(days) * DAY_MS;
-  return actionDialog({
+  const json = { kind: 'user', user, ttl_ms: Number(days) * DAY_MS };
+  return requestDialog(['POST', 'tokens', { json }], {
     title: 'Create a token',
     fields: html`<div class="fields">
       ${select(
@@ -196,38 +180,28 @@ export function TokenDialog({ users }) {
         user,
         setUser,
       )}
-      <label>Valid for (days)<input type="number" min="1" max="36500" required value=${days}
+      <label>Valid for (days)<input type="number" min="1" required value=${days}
         onInput=${typed(setDays)} /></label>
     </div>`,
-    inputs: [user],
-    dryRun: (signal) => /** @type {Promise<User>} */ (get(pathOf('users', user), {}, signal)),
-    effects: ({ roles }) =>
-      facts([
-        ['Has the roles', list(roles)],
-        ['Expires', time(Date.now() + ttl_ms)],
-      ]),
-    command: `nomad user token ${quote(user)} --ttl ${days}d`,
+    command: nomad('user token', [user], ['--ttl', `${days}d`]),
     verb: 'Create token',
+    incomplete: !days,
     async run() {
-      openDialog(SecretDialog, { user, token: (await post('tokens', { kind: 'user', user, ttl_ms })).token });
+      openDialog(SecretDialog, { user, token: (await post('tokens', json)).token });
       return null;
     },
   });
 }
 
 /** @param {{ token: Token }} props */
-export const RevokeDialog = ({ token: { id, kind, user } }) =>
-  actionDialog({
+export const RevokeDialog = ({ token: { id, user } }) =>
+  requestDialog(['DELETE', pathOf('tokens', id)], {
     title: html`Revoke token ${prose(id)}`,
-    dryRun: (signal) => get('tokens', { kind }, signal),
-    effects: (/** @type {{ tokens: Token[] }} */ { tokens }) => {
-      if (!user) return html`<p>No more nodes can join with this token. Nodes that have joined stay.</p>`;
-      const others = tokens.filter((token) => token.user === user && token.id !== id).length;
-      return html`<p>Programs and logins that use this token lose access at
-        once. ${prose(user)} keeps ${plural(others, 'other token')}.</p>`;
-    },
-    command: `nomad ${user ? 'cert' : 'token'} revoke ${quote(id)}`,
+    fields: html`<p>${
+      user ? 'Programs and logins that use this token lose access at once.' : 'Nodes that have joined with it stay.'
+    }</p>`,
+    command: nomad('token revoke', [id]),
     verb: 'Revoke',
     danger: true,
-    run: () => call('DELETE', pathOf('tokens', id)).then(() => ({ text: `Revoked token ${id}.` })),
+    done: () => `Revoked token ${id}.`,
   });

@@ -1,47 +1,50 @@
 // The dialog that creates or edits a key. A value is edited as text, as hexadecimal digits or as a file, and never in
 // its escaped form.
 import { html, useState } from '../vendor/preact.js';
+import { select } from '../actions.js';
 import { ApiError } from '../api.js';
-import { editableText, fromHex, fromText, hex, keyCommand, toBase64 } from '../bytes.js';
+import { editableText, fromHex, fromText, hasSpecial, hex, keyCommand, toBase64 } from '../bytes.js';
 import { actionDialog } from '../dialog.js';
-import { capital, duration, moment, size } from '../format.js';
+import { capital, duration, moment, settingText, size } from '../format.js';
 import { replaceQuery } from '../route.js';
-import { classOf, dataClasses, isAvailable, read, replace } from '../values.js';
-import { Choice, facts, name, typed } from '../widgets.js';
+import { classOf, dataClasses, isAvailable, read, replace, SHOWN_BYTES, write } from '../values.js';
+import { Choice, facts, name, source, typed } from '../widgets.js';
+import { conflict } from './request-dialog.js';
 
 /** @typedef {import('../bytes.js').Bytes} Bytes */
 /** @typedef {import('../values.js').Version} Version */
 
 const VALUE_MAX = 16 << 20;
-/** A longer value appears in the command as a file. */
-const INLINE_MAX = 120;
+/** @type {Record<string, number | undefined>} */
+const TTL_UNITS = { 'In seconds': 1000, 'In minutes': 60_000, 'In hours': 3_600_000, 'In days': 86_400_000 };
 
 /** @param {Bytes} bytes */
 const hexText = (bytes) => Array.from(bytes, hex).join(' ');
 
 /**
  * @param {Bytes} key
- * @param {Bytes | null} value
+ * @param {Bytes} value
+ * @param {string | undefined} file The name of the file from which the value was read.
  * @param {string[]} options
  */
-function putCommand(key, value, options) {
-  if (!value || value.length > INLINE_MAX) return keyCommand('kv put', key, [...options, '--file', 'value.bin']);
+function putCommand(key, value, file, options) {
+  if (file || value.length > SHOWN_BYTES)
+    return keyCommand('kv put', key, [...options, `--file=${file ?? 'value.bin'}`]);
   const text = editableText(value);
-  if (text !== null && !/^-$|[\n\t\\]/.test(text)) return keyCommand('kv put', key, options, [text]);
+  if (text !== null && text !== '-') return keyCommand('kv put', key, options, [text]);
   const octal = Array.from(value, (byte) => `\\${byte.toString(8).padStart(3, '0')}`).join('');
   return `printf '${octal}' | ${keyCommand('kv put', key, options, ['-'])}`;
 }
 
 /**
- * Throws unless the key still has this version, or is absent if there is none.
- * @param {Bytes} key
- * @param {Version | null} version
- * @param {AbortSignal} signal
+ * @param {Version | null} other
+ * @param {() => void} accept
  */
-export async function assertUnchanged(key, version, signal) {
-  if ((await read(key, { signal }))?.ts === version?.ts) return true;
-  const error = version ? 'the key has changed since you opened it' : 'this key already exists';
-  throw new ApiError(0, { error, try: 'Close this dialog to see the current value.' });
+function otherVersion(other, accept) {
+  if (!other) return conflict('The key has been deleted.', null, accept);
+  if (other.type !== 'value') return conflict('The key holds a collection.', null, null);
+  const text = editableText(other.bytes) ?? hexText(other.bytes);
+  return conflict('The key holds another value now:', source('Current value', text), accept);
 }
 
 /**
@@ -55,9 +58,9 @@ function classExpiry(owner) {
 
 /**
  * Without a version, the dialog creates a key that starts with `stem`. Otherwise `stem` is the key.
- * @param {{ stem: Bytes, version: Version | null, refusal?: (key: Bytes) => string | undefined }} props
+ * @param {{ stem: Bytes, version: Version | null }} props
  */
-export function KeyEditor({ stem, version, refusal }) {
+export function KeyEditor({ stem, version }) {
   const [draft, setDraft] = useState(() => {
     if (version && version.bytes.length < version.size) return { format: 'File', text: '' };
     const text = version ? editableText(version.bytes) : '';
@@ -65,12 +68,24 @@ export function KeyEditor({ stem, version, refusal }) {
       ? { format: 'Hex', text: hexText(version.bytes) }
       : { format: 'Text', text: text ?? '' };
   });
-  const [file, setFile] = useState(/** @type {Bytes | null} */ (null));
+  // The version that the draft replaces. It changes when the user accepts a conflict.
+  const [base, setBase] = useState(version);
+  const [file, setFile] = useState(/** @type {{ name: string, bytes: Bytes, id: number } | null} */ (null));
+  const [expiry, setExpiry] = useState(version?.expiresAtMs ? 'As before' : 'Default');
+  const [amount, setAmount] = useState('');
   const [suffix, setSuffix] = useState('');
   const [complaint, setComplaint] = useState('');
   const key = Uint8Array.from([...stem, ...fromText(suffix)]);
-  const value = draft.format === 'File' ? file : draft.format === 'Hex' ? fromHex(draft.text) : fromText(draft.text);
-  const expiresAtMs = version?.expiresAtMs ?? null;
+  const value =
+    draft.format === 'File'
+      ? (file?.bytes ?? null)
+      : draft.format === 'Hex'
+        ? fromHex(draft.text)
+        : fromText(draft.text);
+  const expiresAtMs = expiry === 'As before' ? (version?.expiresAtMs ?? null) : null;
+  const unitMs = TTL_UNITS[expiry];
+  const ttlMs = unitMs && Math.round(Number(amount) * unitMs);
+  const content = { bytes: value ?? new Uint8Array(), expiresAtMs, ttlMs };
 
   /** @param {string} format */
   function convert(format) {
@@ -89,7 +104,8 @@ export function KeyEditor({ stem, version, refusal }) {
     const chosen = files?.[0];
     const tooLarge = chosen && chosen.size > VALUE_MAX;
     setComplaint(tooLarge ? `A value has at most ${size(VALUE_MAX)}.` : '');
-    setFile(chosen && !tooLarge ? new Uint8Array(await chosen.arrayBuffer()) : null);
+    const bytes = chosen && !tooLarge && new Uint8Array(await chosen.arrayBuffer());
+    setFile(bytes ? { name: chosen.name, bytes, id: performance.now() } : null);
   }
 
   const problem = complaint || (draft.format === 'Hex' && !value ? 'Enter pairs of hexadecimal digits.' : '');
@@ -112,31 +128,49 @@ export function KeyEditor({ stem, version, refusal }) {
             onInput=${typed((text) => setDraft({ ...draft, text }))} />
         </label>`
     }
-    ${problem && html`<p class="bad" role="alert">${problem}</p>`}`;
+    ${hasSpecial(draft.text, '\n\t\\') && html`<p class="muted">The text has invisible characters, which Hex shows.</p>`}
+    ${problem && html`<p class="bad" role="alert">${problem}</p>`}
+    <div class="fields">
+      ${select('Expiry', [...(version?.expiresAtMs ? ['As before'] : []), 'Default', ...Object.keys(TTL_UNITS)], expiry, setExpiry)}
+      ${unitMs && html`<label>TTL<input type="number" min="1" required value=${amount} onInput=${typed(setAmount)} /></label>`}
+    </div>`;
 
-  const condition = version ? 'The key is unchanged' : 'The key is absent';
+  const condition = base ? 'The key is unchanged' : 'The key is absent';
+  const ttl = expiresAtMs
+    ? `${Math.max(1, Math.round((expiresAtMs - Date.now()) / 1000))}s`
+    : ttlMs && settingText(ttlMs, 'ms');
   return actionDialog({
     title: version ? 'Edit value' : 'New key',
     fields,
-    inputs: [toBase64(key)],
+    inputs: [suffix, draft, file?.id, base?.ts, expiresAtMs, ttlMs],
     async dryRun(signal) {
-      const error = key.length && refusal?.(key);
-      if (error) throw new ApiError(0, { error });
-      const [classes] = await Promise.all([dataClasses(signal), key.length && assertUnchanged(key, version, signal)]);
-      return { owner: classOf(classes, key) };
+      const owner = classOf(await dataClasses(signal), key);
+      try {
+        await write(key, content, base?.ts ?? null, signal);
+        return { owner };
+      } catch (error) {
+        if (!(error instanceof ApiError && error.status === 412)) throw error;
+        return { owner, other: await read(key, { signal }) };
+      }
     },
-    effects: ({ owner }) =>
-      facts([
-        ['Size', `${version ? `${size(version.size)} → ` : ''}${size(value?.length)}`],
-        ['Class', capital(owner?.class ?? 'persistent')],
-        ['Expires', expiresAtMs ? `${moment(expiresAtMs)}, as before` : classExpiry(owner)],
-        ['Condition', isAvailable(owner) ? 'None, because its class merges concurrent writes' : condition],
-      ]),
-    command: putCommand(key, value, expiresAtMs ? ['--ttl', duration(expiresAtMs - Date.now()).replace(' ', '')] : []),
+    effects: ({ owner, other }) =>
+      other !== undefined
+        ? otherVersion(other, () => setBase(other))
+        : facts([
+            ['Size', `${base ? `${size(base.size)} → ` : ''}${size(value?.length)}`],
+            ['Class', capital(owner?.class ?? 'persistent')],
+            [
+              'Expires',
+              expiresAtMs ? moment(expiresAtMs) : ttlMs ? `${duration(ttlMs)} after this write` : classExpiry(owner),
+            ],
+            ['Condition', isAvailable(owner) ? 'None, because its class merges concurrent writes' : condition],
+          ]),
+    pointless: ({ other }) => other !== undefined,
+    command: putCommand(key, content.bytes, file?.name, ttl ? ['--ttl', ttl] : []),
     verb: 'Save',
-    incomplete: !value || !key.length,
+    incomplete: !value || !key.length || ttlMs === 0,
     async run() {
-      const outcome = await replace(key, { bytes: /** @type {Bytes} */ (value), expiresAtMs }, version, 'Saved');
+      const outcome = await replace(key, content, base, 'Saved');
       replaceQuery({ key: toBase64(key), at: null });
       return outcome;
     },

@@ -9,9 +9,9 @@ import { perform } from '../notices.js';
 import { useResource } from '../resource.js';
 import { linkWith, replaceQuery } from '../route.js';
 import { Refusable } from '../session.js';
-import { complete, read, replace, SHOWN_BYTES, wholeValue } from '../values.js';
+import { changed, complete, read, replace, SHOWN_BYTES, wholeValue } from '../values.js';
 import { Choice, Command, Escaped, facts, loaded, name, time } from '../widgets.js';
-import { assertUnchanged, KeyEditor } from './key-editor.js';
+import { KeyEditor } from './key-editor.js';
 import { Elements } from './key-elements.js';
 
 /** @typedef {import('../bytes.js').Bytes} Bytes */
@@ -109,7 +109,10 @@ const DeleteDialog = ({ name: key, version }) =>
   actionDialog({
     title: `Delete the ${version.type.replace('_', ' ')}`,
     fields: html`<p>${name(key)}</p>`,
-    dryRun: (signal) => assertUnchanged(key, version, signal),
+    async dryRun(signal) {
+      if ((await read(key, { signal }))?.ts !== version.ts) throw changed();
+      return true;
+    },
     effects: () =>
       facts([
         ['Deleted elements', count(version.length)],

@@ -3,7 +3,7 @@
 // The fragment holds `db`, `prefix` and `key` in base64, and `at` as a timestamp, so every view can be shared as a link.
 import { html, useEffect, useRef, useState } from '../vendor/preact.js';
 import { get } from '../api.js';
-import { escape, escapeName, field, fromBase64, quote, runs, startsWith, toBase64, unescape } from '../bytes.js';
+import { escapeName, field, fromBase64, nomad, prefixOptions, startsWith, toBase64, unescape } from '../bytes.js';
 import { openDialog } from '../dialog.js';
 import { duration, moment, msToTimestamp, timestampToMs } from '../format.js';
 import { revision, useResource } from '../resource.js';
@@ -11,6 +11,7 @@ import { linkWith, replaceQuery, route } from '../route.js';
 import { can, denial, Refusable } from '../session.js';
 import { Command, Heading, loaded, typed } from '../widgets.js';
 import { KeyEditor } from './key-editor.js';
+import { folderOf, FolderDialog } from './key-folder.js';
 import { Tree } from './key-tree.js';
 import { KeyValue } from './key-value.js';
 
@@ -90,14 +91,13 @@ function TimeSlider({ at }) {
 /** @param {{ prefix: Bytes, db: number, at: string }} props */
 function PastNotice({ prefix, db, at }) {
   const ms = timestampToMs(at);
-  const escaped = runs(prefix).some((run) => run.escaped) ? ' --escaped' : '';
-  const options = `--prefix=${quote(escape(prefix))}${escaped} --at ${new Date(ms).toJSON()}`;
+  const keys = prefix.length ? prefixOptions(prefix) : ['--database', '0'];
   return html`<div class="past">
     <p><span class="strong">These are the keys as of ${moment(ms)}.</span> <a href=${linkWith({ at: null })}>
       Return to now</a></p>
     <details hidden=${db > 0}>
       <summary>Restore ${prefix.length ? 'the whole prefix' : 'all keys'}</summary>
-      <${Command} text="nomad restore --from history ${options} --overwrite --dry-run" />
+      <${Command} text=${nomad('restore --from history', [], [...keys, '--at', at, '--dry-run'])} />
     </details>
   </div>`;
 }
@@ -142,13 +142,15 @@ export function Keys() {
   }
 
   const keyRefusal = (/** @type {Bytes} */ key) => refusal((allowed) => startsWith(key, allowed));
-  const create = () => openDialog(KeyEditor, { stem: prefix, version: null, refusal: keyRefusal });
+  const create = () => openDialog(KeyEditor, { stem: prefix, version: null });
+  const deleteFolder = () => openDialog(FolderDialog, { prefix: selected ? folderOf(selected, delimiter) : prefix });
+  const prefixRefusal = refusal((allowed) => startsWith(prefix, allowed) || startsWith(allowed, prefix));
   const view = { db, at, delimiter, selected };
   return html`<${Heading} title="Keys" note="Browse by prefix, now or at any time in the retained history.">
       <${DatabaseChoice} db=${db} databases=${databases} />
       <button type="button" onClick=${() => revision.value++}>Refresh</button>
-      <${Refusable} kind="primary" run=${create}
-        reason=${refusal((allowed) => startsWith(prefix, allowed) || startsWith(allowed, prefix))}>New key<//>
+      <${Refusable} run=${deleteFolder} reason=${prefixRefusal}>Delete folder<//>
+      <${Refusable} kind="primary" run=${create} reason=${prefixRefusal}>New key<//>
     <//>
     <div class="panel browser ${selected ? 'has-key' : ''}">
       <div class="search">

@@ -1,19 +1,11 @@
 // The login form. The fragment stays as it is, so the user arrives at the requested screen without a redirect.
 import { html, signal, useEffect, useState } from '../vendor/preact.js';
-import { get, loginExpired, post } from '../api.js';
-import { firstData, whoami } from '../session.js';
+import { post } from '../api.js';
+import { adopt, checkIdentity, firstData, whoami } from '../session.js';
 import { Choice, Command, Failure } from '../widgets.js';
 
 /** Why the last logout has not reached all nodes. */
 export const logoutError = signal(/** @type {Error | undefined} */ (undefined));
-
-/** @param {import('../session.js').Whoami} user */
-function enter(user) {
-  // Reloading discards everything that the previous user was allowed to see.
-  if (logoutError.value) return location.reload();
-  whoami.value = user;
-  loginExpired.value = false;
-}
 
 export function Login() {
   const [method, setMethod] = useState('Password');
@@ -22,7 +14,7 @@ export function Login() {
   );
 
   // After a link from another site, the browser requests the page without its cookie, although the login is valid.
-  useEffect(() => void (whoami.value || get('whoami').then(enter, () => {})), []);
+  useEffect(() => void (whoami.value || checkIdentity()), []);
 
   /** @param {Event & { currentTarget: HTMLFormElement }} event */
   async function submit(event) {
@@ -30,7 +22,9 @@ export function Login() {
     const credentials = Object.fromEntries(new FormData(event.currentTarget));
     setState({ running: true });
     try {
-      enter(await post('session', credentials));
+      const user = await post('session', credentials);
+      if (logoutError.value) location.reload();
+      else adopt(user);
     } catch (error) {
       setState({ error: /** @type {Error} */ (error) });
     }

@@ -1,14 +1,15 @@
 // The Schemas screen: the schemas that the user is allowed to see, their versions and indexes, and the dialogs that
 // apply, check and remove them.
 import { html, useState } from '../vendor/preact.js';
-import { call, get, LONG_REQUEST, send, warningsOf } from '../api.js';
-import { fromText, quote, toBase64 } from '../bytes.js';
+import { ApiError, call, get, LONG_REQUEST, send, warningsOf } from '../api.js';
+import { fromText, nomad, quote, toBase64 } from '../bytes.js';
 import { actionDialog, closeDialog, Dialog, openDialog } from '../dialog.js';
 import { capital, count, NONE, plural } from '../format.js';
 import { useResource } from '../resource.js';
 import { link, replaceQuery, route } from '../route.js';
 import { Guarded } from '../session.js';
 import { Command, facts, Heading, loaded, name, Panel, prose, source, status, table, time, typed } from '../widgets.js';
+import { conflict, requestDialog } from './request-dialog.js';
 
 /**
  * @typedef {{ label: string | null, field: string, unique: boolean, ready: boolean }} Index
@@ -63,10 +64,11 @@ function ApplyDialog({ base }) {
   const [text, setText] = useState(base?.text ?? EXAMPLE);
   // The dry run can read every row, so it does not follow each keystroke.
   const [checked, setChecked] = useState(/** @type {string | null} */ (null));
-  const if_version = base?.version ?? 0;
+  const [if_version, setVersion] = useState(base?.version ?? 0);
+  const path = () => pathOf(base?.name ?? titleOf(text));
   /** @type {(dry_run: boolean, signal?: AbortSignal) => Promise<Response>} */
   const apply = (dry_run, signal) =>
-    send('PUT', pathOf(base?.name ?? titleOf(text)), {
+    send('PUT', path(), {
       ...LONG_REQUEST,
       query: { if_version, dry_run },
       body: text,
@@ -77,13 +79,26 @@ function ApplyDialog({ base }) {
     fields: html`<label>JSON Schema
         <textarea rows="12" spellcheck=${false} autocapitalize="none" value=${text} onInput=${typed(setText)} /></label>
       <div><button type="button" onClick=${() => setChecked(text)}>Run the dry run</button></div>`,
-    inputs: [checked === text && text],
-    dryRun: async (signal) =>
-      checked === text ? /** @type {Preview} */ (await (await apply(true, signal)).json()) : null,
-    effects: (preview) =>
-      preview ? differences(preview) : html`<p class="muted">It checks the existing rows, and changes nothing.</p>`,
-    pointless: (preview) => !preview,
-    command: `nomad schema apply schema.json --if-version ${if_version}`,
+    inputs: [checked, if_version],
+    incomplete: checked !== text && 'It checks the existing rows, and changes nothing.',
+    /** @returns {Promise<Preview & { other?: Schema }>} */
+    async dryRun(signal) {
+      try {
+        return await (await apply(true, signal)).json();
+      } catch (error) {
+        const other = error instanceof ApiError && error.code === 'conflict' && (await get(path(), {}, signal));
+        if (!other || other.version === if_version) throw error;
+        return { schema: other, new_version: false, changes: [], other };
+      }
+    },
+    effects: ({ other, ...preview }) =>
+      other
+        ? conflict(`The schema is at version ${other.version} now.`, source('Current schema', other.text), () =>
+            setVersion(other.version),
+          )
+        : differences(preview),
+    pointless: ({ other }) => !!other,
+    command: `printf %s ${quote(text)} | nomad schema apply - --if-version ${if_version}`,
     verb: 'Apply',
     async run() {
       const response = await apply(false);
@@ -112,7 +127,7 @@ function CheckDialog({ schema }) {
   return html`<${Dialog} title=${html`Check of ${prose(schema.name)}`}>
     <div class="stack">
       <section aria-live="polite">${loaded(report, findings)}</section>
-      <${Command} text="nomad schema check ${quote(schema.name)}" />
+      <${Command} text=${nomad('schema check', [schema.name])} />
       <footer><button type="button" onClick=${closeDialog}>Close</button></footer>
     </div>
   <//>`;
@@ -120,19 +135,14 @@ function CheckDialog({ schema }) {
 
 /** @param {{ schema: Schema }} props */
 const RemoveDialog = ({ schema }) =>
-  actionDialog({
+  requestDialog(['DELETE', pathOf(schema.name), { ...LONG_REQUEST, query: { if_version: schema.version } }], {
     title: html`Remove schema ${prose(schema.name)}`,
-    dryRun: (signal) => /** @type {Promise<Schema>} */ (get(pathOf(schema.name), {}, signal)),
-    effects: ({ prefix, indexes }) =>
-      html`<p>The rows under ${name(prefix)} stay, and writes to them are no longer validated.</p>
-        ${facts([['Deleted indexes', prose(indexes.map(indexName).join(', ') || 'None')]])}`,
-    command: `nomad schema rm ${quote(schema.name)}`,
+    command: nomad('schema rm', [schema.name]),
     verb: 'Remove',
     danger: true,
-    async run() {
-      const response = await send('DELETE', pathOf(schema.name), LONG_REQUEST);
+    done() {
       replaceQuery({ name: null });
-      return { text: `Removed the schema ${schema.name}.`, warnings: warningsOf(response) };
+      return `Removed the schema ${schema.name}.`;
     },
   });
 

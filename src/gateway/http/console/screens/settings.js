@@ -1,15 +1,15 @@
 // The Settings screen: the cluster's settings, and who changed them. A change is conditional on the value that the user
 // saw, and can be undone.
 import { html, useState } from '../vendor/preact.js';
-import { changeSetting, readSetting } from '../actions.js';
-import { ApiError, get } from '../api.js';
-import { quote } from '../bytes.js';
-import { actionDialog, openDialog } from '../dialog.js';
+import { settingDialog } from '../actions.js';
+import { get } from '../api.js';
+import { nomad } from '../bytes.js';
+import { openDialog } from '../dialog.js';
 import { capital, NONE, plural, settingText } from '../format.js';
 import { useResource } from '../resource.js';
 import { route } from '../route.js';
 import { Guarded, Missing } from '../session.js';
-import { facts, Filter, Heading, loaded, matches, Panel, prose, table, time, typed } from '../widgets.js';
+import { Filter, Heading, loaded, matches, Panel, prose, table, time, typed } from '../widgets.js';
 
 /**
  * @typedef {{ name: string, value: number, text: string, default: number, unit: string, doc: string,
@@ -33,29 +33,16 @@ const isChanged = (setting) => (acceptsAuto(setting) ? setting.text !== 'auto' :
 function SettingDialog({ setting }) {
   const [draft, setDraft] = useState(setting.text);
   const value = draft.trim() || null;
-  return actionDialog({
+  return settingDialog(setting.name, value, {
     title: html`Change ${prose(setting.name)}`,
     fields: html`<p>${prose(capital(setting.doc))}.</p>
       <label>Value
         <input class="mono" autofocus autocapitalize="none" spellcheck=${false} placeholder=${defaultText(setting)}
           aria-describedby="allowed" value=${draft} onInput=${typed(setDraft)} /></label>
       <p id="allowed" class="muted">Allowed: ${prose(setting.allowed)}. Leave it empty to restore the default.</p>`,
-    async dryRun(signal) {
-      const current = await readSetting(setting.name, signal);
-      if (current.value === setting.value) return current;
-      const error = 'the setting has changed since you opened it';
-      throw new ApiError(0, { error, try: 'Close this dialog to see the current value.' });
-    },
-    effects: () =>
-      facts([
-        ['Value', prose(`${setting.text} → ${value ?? defaultText(setting)}`)],
-        ['Default', defaultText(setting)],
-        ['Takes effect', 'On all nodes, at once'],
-      ]),
-    command: `nomad config ${value ? 'set' : 'reset'} ${quote(setting.name)}${value ? ` ${quote(value)}` : ''}`,
+    command: value ? nomad('config set', [setting.name, value]) : nomad('config reset', [setting.name]),
     verb: 'Save',
-    incomplete: value === setting.text,
-    run: (current) => changeSetting(current, value),
+    incomplete: value === setting.text && 'Enter another value.',
   });
 }
 

@@ -1,13 +1,14 @@
 // The Views screen: the materialized views whose rows the user is allowed to read, and the dialogs that create and drop
 // them. A view's permissions depend on its keys, so only the server can check them.
 import { html, useState } from '../vendor/preact.js';
-import { ApiError, get, LONG_REQUEST, send, warningsOf } from '../api.js';
-import { fromText, quote, toBase64 } from '../bytes.js';
-import { actionDialog, openDialog } from '../dialog.js';
+import { get, LONG_REQUEST } from '../api.js';
+import { fromText, nomad, toBase64 } from '../bytes.js';
+import { openDialog } from '../dialog.js';
 import { capital, count, duration, plural } from '../format.js';
 import { useResource } from '../resource.js';
 import { link } from '../route.js';
-import { facts, Heading, loaded, name, nameField, Panel, prose, status, table, typed } from '../widgets.js';
+import { Heading, loaded, name, nameField, Panel, prose, status, table, typed } from '../widgets.js';
+import { requestDialog } from './request-dialog.js';
 
 /**
  * @typedef {{ name: string, query: string, source: string, target: string, state: string, rows: number,
@@ -22,12 +23,11 @@ const LEVELS = { ready: 'good', stopped: 'bad' };
 /** @param {string} view */
 const pathOf = (view) => `views/${encodeURIComponent(view)}`;
 
-/** @param {{ views: View[] }} props */
-function CreateDialog({ views }) {
+function CreateDialog() {
   const [view, setView] = useState('');
   const [query, setQuery] = useState('');
   const [target, setTarget] = useState('');
-  return actionDialog({
+  return requestDialog(['PUT', pathOf(view), { json: { query, target } }], {
     title: 'New view',
     fields: html`${nameField(view, setView)}
       <label>Query
@@ -36,41 +36,21 @@ function CreateDialog({ views }) {
       <label>Prefix of its rows
         <input class="mono" spellcheck=${false} autocapitalize="none" placeholder="/by-city/" value=${target}
           onInput=${typed(setTarget)} /></label>`,
-    inputs: [view],
-    async dryRun() {
-      if (views.some((one) => one.name === view)) throw new ApiError(0, { error: `the name ${view} is taken` });
-      return true;
-    },
-    effects: () =>
-      html`<p>The prefix must have no keys, and only the view can write it afterwards. The rows are built in the
-        background.</p>`,
-    command: `nomad view create --into=${quote(target || 'PREFIX')} -- ${quote(view || 'NAME')} ${quote(query || 'QUERY')}`,
+    command: nomad('view create', [view, query], [`--into=${target}`]),
     verb: 'Create view',
     incomplete: !view || !query.trim() || !target,
-    async run() {
-      const response = await send('PUT', pathOf(view), { json: { query, target } });
-      return { text: `Building the view ${view}.`, warnings: warningsOf(response) };
-    },
+    done: () => `Building the view ${view}.`,
   });
 }
 
 /** @param {{ view: string }} props */
 const DropDialog = ({ view }) =>
-  actionDialog({
+  requestDialog(['DELETE', pathOf(view), LONG_REQUEST], {
     title: html`Drop view ${prose(view)}`,
-    dryRun: (signal) => /** @type {Promise<View>} */ (get(pathOf(view), {}, signal)),
-    effects: ({ rows, target }) =>
-      facts([
-        ['Deleted rows', count(rows)],
-        ['Under', name(target)],
-      ]),
-    command: `nomad view drop ${quote(view)}`,
+    command: nomad('view drop', [view]),
     verb: 'Drop view',
     danger: true,
-    async run() {
-      const response = await send('DELETE', pathOf(view), LONG_REQUEST);
-      return { text: `Dropped the view ${view}.`, warnings: warningsOf(response) };
-    },
+    done: () => `Dropped the view ${view}.`,
   });
 
 /** @param {View} view */
@@ -104,7 +84,7 @@ const viewTable = ({ views }) =>
 export function Views() {
   /** @type {import('../resource.js').Resource<{ views: View[] }>} */
   const list = useResource((signal) => get('views', {}, signal), [], REFRESH_MS);
-  const create = () => openDialog(CreateDialog, { views: list.data?.views ?? [] });
+  const create = () => openDialog(CreateDialog, {});
   return html`<${Heading} title="Views"
       note="A view keeps the result of a query up to date. Its age reaches 10 s while its source is idle.">
       <button type="button" class="primary" onClick=${create}>New view</button>

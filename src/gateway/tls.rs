@@ -55,8 +55,6 @@ use tokio_rustls::server::TlsStream;
 
 use super::operator_certificate::OperatorCertificate;
 
-/// The first byte of every TLS connection.
-pub const FIRST_BYTE: u8 = 0x16;
 /// The maximum number of concurrent handshakes. Further connections wait.
 pub const HANDSHAKES_MAX: usize = 256;
 /// The maximum number of concurrent handshakes with one address.

@@ -1,7 +1,8 @@
 //! An HTTP/1 server for untrusted clients, which applies timeouts and size limits before it buffers anything.
 //!
 //! Each connection carries one request. The caller supplies the limits ([`HttpLimits`]) and the router. This
-//! module does not authenticate clients, read request bodies, or implement TLS.
+//! module does not authenticate clients, read request bodies, or implement TLS. It closes a connection that begins a TLS
+//! handshake, because the client would report an HTTP response as a wrong TLS setup.
 
 use std::time::Duration;
 
@@ -11,11 +12,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prometheus_client::metrics::counter::Counter;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::exec::Exec;
 use super::listener::{AcceptOutcome, ConnectionPermit, Listener};
 
+/// The first byte of a TLS handshake.
+pub const TLS_FIRST_BYTE: u8 = 0x16;
 /// The response to a client that exceeds the connection limit.
 const OVERLOADED_RESPONSE: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\ncontent-length: 21\r\n\
@@ -70,14 +73,20 @@ pub async fn serve_remaining(
 
 /// Serves the single request of one connection.
 async fn serve_connection(stream: TcpStream, router: Router, limits: HttpLimits, _permit: ConnectionPermit) {
+    let begin = Instant::now();
+    let mut first = [0];
+    let peeked = timeout(limits.head_timeout, stream.peek(&mut first)).await;
+    if !matches!(peeked, Ok(Ok(1))) || first[0] == TLS_FIRST_BYTE {
+        return;
+    }
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(limits.head_timeout)
+        .header_read_timeout(limits.head_timeout.saturating_sub(begin.elapsed()))
         .max_buf_size(limits.head_bytes)
         .max_headers(limits.headers)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    match timeout(limits.connection_timeout, served).await {
+    match timeout_at(begin + limits.connection_timeout, served).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "HTTP connection failed"),
         Err(_) => tracing::debug!("HTTP connection timed out"),

@@ -21,9 +21,10 @@ use super::pipeline::Gateway;
 use super::sending::{Activity, HTTP2_SEND_BUFFER_BYTES, TrackedBody, resettable};
 use nodenomad_api::upload_queue::{UploadQueue, WAITING_UPLOADS_MAX};
 use nodenomad_api::{Code, Problem};
-use nodenomad_gateway::{TlsRefusal, tls};
+use nodenomad_gateway::TlsRefusal;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::future::boxed;
+use nodenomad_net::http::TLS_FIRST_BYTE;
 use nodenomad_net::listener::ConnectionPermit;
 use nodenomad_net::transport::TUNNEL_PREFACE;
 
@@ -107,7 +108,7 @@ async fn negotiate(gateway: &Gateway, stream: TcpStream) -> Option<(Box<dyn Stre
         gateway.host.serve_tunnel(stream).await;
         return None;
     }
-    let is_tls = start[0] == tls::FIRST_BYTE;
+    let is_tls = start[0] == TLS_FIRST_BYTE;
     let mut remote = stream.peer_addr().ok()?;
     // A listener on `[::]` reports an IPv4 client as `::ffff:10.0.0.1`.
     remote.set_ip(remote.ip().to_canonical());

@@ -16,7 +16,8 @@ use crate::RedisGateway;
 use crate::connection::peer::{Peer, is_local};
 use crate::connection::transport::Transport;
 use nodenomad_gateway::TlsRefusal;
-use nodenomad_gateway::tls::{FIRST_BYTE, HANDSHAKE_TIMEOUT, TlsError};
+use nodenomad_gateway::tls::{HANDSHAKE_TIMEOUT, TlsError};
+use nodenomad_net::http::TLS_FIRST_BYTE;
 use nodenomad_net::listener::socket_owner;
 
 const NEEDS_TLS: &[u8] =
@@ -51,7 +52,7 @@ pub async fn accept(gateway: &RedisGateway, stream: TcpStream) -> Result<(Transp
     };
     let (stream, certified) = match (read, first[0]) {
         (0, _) => return Err(HandshakeError::NoData),
-        (_, FIRST_BYTE) => match gateway.host.accept_tls(stream, from, &[]).await {
+        (_, TLS_FIRST_BYTE) => match gateway.host.accept_tls(stream, from, &[]).await {
             Ok((stream, certified)) => (Transport::Buffered(Box::new(stream)), certified),
             Err(TlsRefusal::Handshake(error)) => return Err(error.into()),
             Err(TlsRefusal::Certificate(stream, why)) => {

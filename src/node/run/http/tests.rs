@@ -62,6 +62,13 @@ async fn probes_answer_before_the_node_has_started() {
 }
 
 #[tokio::test]
+async fn a_tls_handshake_gets_no_plain_response_while_the_node_starts() {
+    let server =
+        ProbeServer::bind("127.0.0.1:0".parse().unwrap(), Exec::Threads, Readiness::default()).await.unwrap();
+    assert_eq!(request(server.address(), b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03").await, "");
+}
+
+#[tokio::test]
 async fn an_event_source_is_told_to_reconnect_while_the_node_starts() {
     let server =
         ProbeServer::bind("127.0.0.1:0".parse().unwrap(), Exec::Threads, Readiness::default()).await.unwrap();
@@ -90,12 +97,11 @@ async fn oversized_and_malformed_requests_are_rejected() {
     let long = format!("GET /healthz HTTP/1.1\r\n{}\r\n", line.repeat(HEAD_MAX_BYTES / 1000 + 1));
     let many = format!("GET /healthz HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(HEADERS_MAX + 1));
     let path = format!("GET /{} HTTP/1.1\r\n\r\n", "p".repeat(HEAD_MAX_BYTES));
-    let cases: [(&[u8], &[&str]); 6] = [
+    let cases: [(&[u8], &[&str]); 5] = [
         (long.as_bytes(), &["431"]),
         (many.as_bytes(), &["431"]),
         // The request line alone fills the buffer.
         (path.as_bytes(), &["431", "414"]),
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03 this is TLS", &["400"]),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &["400", "505"]),
         (b"GET /healthz HTTP/1.1\r\ncontent-length: 99999999999999999999\r\n\r\n", &["400"]),
     ];

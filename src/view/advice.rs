@@ -32,7 +32,13 @@ pub async fn advice(client: &Client, health: &Health) -> Option<(String, String)
 pub async fn quorum_loss(client: &Client, probe: &Probe) -> Option<(String, String)> {
     let silence = probe::lost_quorum(client, &probe.missing);
     if !probe.has_meta_majority(client) {
-        return silence.map(|cause| (cause, probe::RECOVER_HINT.to_owned()));
+        let hint = match client.tunnel_entry() {
+            Some(_) => {
+                "pass another node as --endpoint; if none responds, run nomad doctor on a node's machine"
+            }
+            None => probe::RECOVER_HINT,
+        };
+        return silence.map(|cause| (cause, hint.to_owned()));
     }
     let (shards, nodes) = lost_shards(client, probe);
     if shards.is_empty() {

@@ -161,6 +161,11 @@ pub fn lost_quorum(client: &Client, missing: &BTreeSet<NodeId>) -> Option<String
     let lost: Vec<ShardId> = lost.map(|route| route.shard).collect();
     let subject = match &lost[..] {
         [] => return None,
+        // The missing members may be healthy, and the tunnel's entry node cut off.
+        _ if lost.contains(&ShardId::META) && client.tunnel_entry().is_some() => {
+            let reached = map.members().map(|(node, _)| node).filter(|node| !missing.contains(node));
+            format!("the nodes that the TCP tunnel reaches ({}) have", format_nodes(&Vec::from_iter(reached)))
+        }
         _ if lost.contains(&ShardId::META) => "the cluster has".to_owned(),
         [shard] => format!("{shard} has"),
         _ if lost.len() > NAMED_MAX => format!("{} shards have", lost.len()),

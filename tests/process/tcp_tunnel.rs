@@ -1,17 +1,19 @@
-//! Commands that reach a cluster through one forwarded TCP port. They run in a network namespace from which no address
-//! of a node is reachable.
+//! Commands that reach a cluster through a TCP tunnel. They run in a network namespace from which no UDP port of a
+//! node is reachable.
 
 use std::fs::{File, Permissions};
+use std::io::{BufRead, BufReader};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Instant;
 
 use crate::documentation::plan;
-use crate::support::commands::{eventually, succeeds};
+use crate::support::commands::{eventually, run, succeeds};
 use crate::support::namespaces::Namespaces;
+use crate::support::stalls::repeat_if_stalled;
 use crate::support::terminal::Terminal;
 use crate::support::{Cluster, incompressible, program, skip};
 
@@ -161,6 +163,81 @@ async fn backup_restore_and_top_work_and_top_survives_a_broken_tunnel() {
     top.wait_for(&["live", "2 of 3 nodes up"]);
     top.press("q");
     assert_eq!(top.wait(), Some(0));
+}
+
+/// Three nodes, of which the second leads every shard, and commands without UDP. Also returns the nodes' TCP addresses.
+fn cluster_behind_tcp() -> Option<(Cluster, [String; 3])> {
+    let network = Namespaces::new(4).inspect_err(|why| skip("namespaces", why)).ok()?;
+    let mut cluster = Cluster::in_namespaces(3, network);
+    cluster.start_all("");
+    let shards = || succeeds(&cluster, "shard ls -o json").json().as_array().unwrap().clone();
+    let is_replicated = |shard: &serde_json::Value| {
+        shard["replicas"].as_array().unwrap().iter().filter(|it| it["role"] == "voter").count() == 3
+    };
+    eventually(|| shards().iter().all(is_replicated));
+    for shard in shards() {
+        eventually(|| run(&cluster, &format!("shard lead {} --to n2", shard["id"])).code == 0);
+    }
+    cluster.namespaces().unwrap().block_udp(3);
+    let address = |n: usize| std::fs::read_to_string(cluster.nodes[n].dir.join("http-address")).unwrap();
+    let addresses = [0, 1, 2].map(|n| address(n).trim().to_owned());
+    Some((cluster, addresses))
+}
+
+/// Starts a command, and waits for its first line.
+fn start_through_first_node(cluster: &Cluster, command: &mut Command) -> (Child, BufReader<ChildStdout>) {
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut output = BufReader::new(child.stdout.take().unwrap());
+    output.read_line(&mut String::new()).unwrap();
+    assert!(cluster.nodes[0].log().contains("accepted a TCP tunnel"));
+    (child, output)
+}
+
+#[test]
+#[ignore = "slow"]
+fn commands_leave_an_entry_node_that_is_cut_off() {
+    repeat_if_stalled(|| {
+        let Some((cluster, addresses)) = cluster_behind_tcp() else { return };
+        let all = addresses.join(",");
+        let other = succeeds(&cluster, &format!("kv put other v -o json -e {}", addresses[1])).json();
+        let before = other["ts_text"].as_str().unwrap();
+        succeeds(&cluster, &format!("kv put w before -e {}", addresses[1]));
+        let mut watch = cluster.command(&["kv", "watch", "w", "--from", before, "--limit", "2", "-e", &all]);
+        let (mut watch, mut changes) = start_through_first_node(&cluster, &mut watch);
+        for (from, to) in [(0, 1), (0, 2), (1, 0), (2, 0)] {
+            cluster.namespaces().unwrap().cut(from, to, true);
+        }
+        let begin = Instant::now();
+        succeeds(&cluster, &format!("kv put w after -e {}", addresses[1]));
+        eventually(|| watch.try_wait().unwrap().is_some());
+        println!("the watch resumed after {:.1?}", begin.elapsed());
+        let mut change = String::new();
+        changes.read_line(&mut change).unwrap();
+        assert!(change.contains("after"), "{change}");
+        assert_eq!(succeeds(&cluster, &format!("kv get w -e {all}")).text(), "after");
+
+        let doctor = run(&cluster, &format!("doctor -e {all}"));
+        let doctor = doctor.text();
+        assert!(doctor.contains("n1 cannot be reached") && !doctor.contains("no quorum"), "{doctor}");
+        // Through this node alone, a lost quorum would look the same.
+        let doctor = run(&cluster, &format!("doctor -e {}", addresses[0]));
+        let doctor = doctor.text();
+        assert!(doctor.contains("tunnel reaches (n1)") && !doctor.contains("nomad recover"), "{doctor}");
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_frozen_entry_node_costs_no_lock() {
+    repeat_if_stalled(|| {
+        let Some((cluster, addresses)) = cluster_behind_tcp() else { return };
+        let all = addresses.join(",");
+        let mut lock = cluster.command(&["lock", "nightly", "--ttl", "5s", "-e", &all]);
+        let lock = lock.args(["--", "sh", "-c", "echo held; sleep 7"]);
+        let (mut lock, _output) = start_through_first_node(&cluster, lock);
+        cluster.nodes[0].pause(true);
+        assert_eq!(lock.wait().unwrap().code(), Some(0));
+    });
 }
 
 /// Prints the durations, because tests with real processes must not assert a speed.

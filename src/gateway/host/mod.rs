@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
@@ -32,7 +33,7 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{KnownKeys, UserToken};
 use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::{Class, MemberLocator, Refusal, source_network};
+use nodenomad_net::transport::{Class, EntryNode, Refusal, source_network};
 use nodenomad_net::wire::{CommitRequest, Failure, request};
 use nodenomad_node::counters::http_metrics::HttpMetrics;
 use nodenomad_node::counters::redis_metrics::RedisMetrics;
@@ -93,6 +94,16 @@ impl MetadataChanges {
         if self.0.changed().await.is_err() {
             std::future::pending().await
         }
+    }
+}
+
+impl EntryNode for Host {
+    fn locate(&self, node: NodeId) -> BoxFuture<'_, Option<SocketAddr>> {
+        self.locate_member(node).boxed()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        Host::is_cut_off(self)
     }
 }
 
@@ -236,13 +247,11 @@ impl Host {
 
     /// Serves a native client that uses the HTTP port as a tunnel to the members.
     pub async fn serve_tunnel(&self, stream: TcpStream) {
-        let host = self.clone();
-        let locate: MemberLocator = Arc::new(move |node: NodeId| host.clone().locate_member(node).boxed());
-        self.0.node.transport.serve_tunnel(stream, locate).await;
+        self.0.node.transport.serve_tunnel(stream, Arc::new(self.clone())).await;
     }
 
     /// Returns the UDP address at which a member has proven its identity to this node.
-    async fn locate_member(self, node: NodeId) -> Option<SocketAddr> {
+    async fn locate_member(&self, node: NodeId) -> Option<SocketAddr> {
         if node == self.node() {
             return Some(self.0.node.transport.local_addr());
         }
@@ -262,6 +271,11 @@ impl Host {
     /// Whether the node refuses requests because it cannot reach a majority.
     pub fn is_cut_off(&self) -> bool {
         self.0.node.requests.heartbeats.cut_off_cause().is_some()
+    }
+
+    /// Waits until the node becomes cut off, or cut off from more shards than it is now.
+    pub async fn until_cut_off(&self) {
+        self.0.node.requests.until_cut_off().await;
     }
 
     pub fn cluster_id(&self) -> &str {

@@ -122,8 +122,14 @@ pub const UNKNOWN_KEY: &str = nodenomad_model::reason::UNKNOWN_KEY;
 /// The first bytes of a TCP tunnel. An HTTP server rejects them at once.
 pub const TUNNEL_PREFACE: &[u8] = b"NNT/1\r\n";
 
-/// Returns the UDP address of a node, or `None` if the node is not a reachable member.
-pub type MemberLocator = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Option<SocketAddr>> + Send + Sync>;
+/// The node at which a TCP tunnel enters the cluster.
+pub trait EntryNode: Send + Sync + 'static {
+    /// Returns the UDP address of a node, or `None` if the node is not a reachable member.
+    fn locate(&self, node: NodeId) -> BoxFuture<'_, Option<SocketAddr>>;
+
+    /// Returns whether this node is cut off from its peers, so that clients should enter elsewhere.
+    fn is_cut_off(&self) -> bool;
+}
 
 /// Makes and accepts connections.
 pub trait Transport: Send + Sync + 'static {
@@ -158,7 +164,7 @@ pub trait Transport: Send + Sync + 'static {
     fn report_closed_ports(&self, _: mpsc::Sender<SocketAddr>) {}
 
     /// Serves a TCP connection that starts with [`TUNNEL_PREFACE`], until the connection ends.
-    fn serve_tunnel(&self, _: TcpStream, _: MemberLocator) -> BoxFuture<'_, ()> {
+    fn serve_tunnel(&self, _: TcpStream, _: Arc<dyn EntryNode>) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 

@@ -71,6 +71,12 @@ impl Namespaces {
         done.expect("an existing namespace can be configured");
     }
 
+    /// Drops the UDP packets that namespace `n` sends.
+    pub fn block_udp(&self, n: usize) {
+        let done = ip(&["-n", &self.name(n), "rule", "add", "ipproto", "udp", "blackhole"]);
+        done.expect("an existing namespace can be configured");
+    }
+
     pub fn name(&self, n: usize) -> String {
         format!("{}-{n}", self.tag)
     }

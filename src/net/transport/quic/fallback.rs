@@ -3,6 +3,14 @@
 //! Every connection attempt uses UDP. The tunnel competes with it after [`HEAD_START`], or at once if the address does
 //! not resolve or the last connection needed the tunnel. After the tunnel has won, the client keeps probing UDP, and marks
 //! the connection as superseded when the member responds. All members share one tunnel, which closes when it is unused.
+//!
+//! The client leaves an entry node that is cut off or silent (`entry_reports`), but only once a healthy one has responded.
+//! After the loss of a quorum, every node is cut off, and an operator still needs the tunnel.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A tunnel is closed for its entry node's health only if there is a better one: guarded by
+//!   `net::transport::quic::tests::tunnel_leaves_a_bad_entry_node_only_for_a_healthy_one`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,6 +27,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::connection::QuicConnection;
+use super::entry_reports::EntryReports;
 use super::stream_socket::{StreamEndpoint, tcp_pipe};
 use super::tunnel::SEND_WINDOW_BYTES;
 use super::{
@@ -32,6 +41,8 @@ use crate::transport::TUNNEL_PREFACE;
 const HEAD_START: Duration = Duration::from_millis(200);
 const SLOW_HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause between searches for a healthy entry node grows by this much, up to [`PROBE_INTERVAL`].
+const SEARCH_BACKOFF: Duration = Duration::from_millis(500);
 const TUNNEL_TIMEOUT: Duration = Duration::from_millis(CONNECT_TIMEOUT_MS);
 const REMEMBERED_ADDRESSES: usize = 1024;
 
@@ -165,17 +176,28 @@ impl Fallback {
         Box::pin(async move { exec.spawn(dial).await.unwrap_or(Err(ConnectError::Closed)) })
     }
 
-    async fn through_tunnel(&self, attempt: &Attempt) -> Dialed {
+    async fn through_tunnel(self: &Arc<Self>, attempt: &Attempt) -> Dialed {
         // Any member serves a login or a renewal.
         if attempt.class == Class::Join {
             return self.dial_entry(attempt, &self.endpoints).await;
         }
-        let tunnel = if attempt.expect.is_some() {
-            let _reopening = self.reopening.lock().await;
-            self.open_tunnel(attempt, &self.endpoints).await?
-        } else {
-            self.open_tunnel(attempt, std::slice::from_ref(&attempt.to)).await?
-        };
+        if attempt.expect.is_none() {
+            let tunnel = self.open_tunnel(attempt, std::slice::from_ref(&attempt.to)).await?;
+            return self.dial_member(attempt, tunnel).await;
+        }
+        loop {
+            let reopening = self.reopening.lock().await;
+            let tunnel = self.open_tunnel(attempt, &self.endpoints).await?;
+            drop(reopening);
+            let dialed = self.dial_member(attempt, Arc::clone(&tunnel)).await;
+            // The member must not be blamed for a failure of the entry node.
+            if !tunnel.is_superseded() {
+                return dialed;
+            }
+        }
+    }
+
+    async fn dial_member(&self, attempt: &Attempt, tunnel: Arc<QuicConnection>) -> Dialed {
         let Peer::Node(entry) = tunnel.peer else { unreachable!("`dial` accepts only members") };
         let node = attempt.expect.unwrap_or(entry);
         let mut pipe = tunnel.open().await.map_err(|error| no_response(&attempt.to, error))?;
@@ -185,16 +207,73 @@ impl Fallback {
     }
 
     /// Reuses the current tunnel if possible. Without an expected member, the caller means the node at its address.
-    async fn open_tunnel(&self, attempt: &Attempt, entries: &[Address]) -> Dialed {
+    async fn open_tunnel(self: &Arc<Self>, attempt: &Attempt, entries: &[Address]) -> Dialed {
         let (current, chosen_from) = self.tunnel.lock().clone();
         let is_suitable = attempt.expect.is_some() || chosen_from == entries;
         if let Some(tunnel) = current.upgrade().filter(|tunnel| is_suitable && is_open(tunnel)) {
             return Ok(tunnel);
         }
         let tunnel = self.dial_entry(attempt, entries).await?;
-        tunnel.connection.set_send_window(SEND_WINDOW_BYTES);
-        *self.tunnel.lock() = (Arc::downgrade(&tunnel), entries.to_vec());
+        let reports = EntryReports::open(&tunnel).await.map_err(|error| no_response(&attempt.to, error))?;
+        self.set_tunnel(&tunnel, entries);
+        self.exec.spawn(Arc::clone(self).replace_bad_entries(attempt.clone(), reports));
         Ok(tunnel)
+    }
+
+    fn set_tunnel(&self, tunnel: &Arc<QuicConnection>, entries: &[Address]) {
+        tunnel.connection.set_send_window(SEND_WINDOW_BYTES);
+        *self.tunnel.lock() = (Arc::downgrade(tunnel), entries.to_vec());
+    }
+
+    /// Follows the reports of a tunnel and of its replacements, until they end.
+    async fn replace_bad_entries(
+        self: Arc<Self>,
+        attempt: Attempt,
+        mut reports: EntryReports,
+    ) -> io::Result<()> {
+        loop {
+            reports.wait_for_health(false).await?;
+            let (tunnel, new_reports) = tokio::select! {
+                biased;
+                recovered = reports.wait_for_health(true) => {
+                    recovered?;
+                    continue;
+                }
+                found = self.find_healthy_entry(&attempt) => found,
+            };
+            self.set_tunnel(&tunnel, &self.endpoints);
+            if let Some(old) = std::mem::replace(&mut reports, new_reports).tunnel.upgrade() {
+                old.flags.is_superseded.store(true, Ordering::Relaxed);
+                old.close("the client has found a better entry node");
+            }
+            // No connection holds the new tunnel open yet.
+            self.exec.spawn(async move {
+                sleep(TUNNEL_TIMEOUT).await;
+                drop(tunnel);
+            });
+        }
+    }
+
+    /// Also tries the current endpoint, because it can be a load balancer.
+    async fn find_healthy_entry(&self, attempt: &Attempt) -> (Arc<QuicConnection>, EntryReports) {
+        let mut pause = Duration::ZERO;
+        loop {
+            let mut dials = Vec::new();
+            for entry in &self.endpoints {
+                dials.push(async move {
+                    let tunnel = self.dial_entry(attempt, std::slice::from_ref(entry)).await.map_err(drop)?;
+                    let mut reports = EntryReports::open(&tunnel).await.map_err(drop)?;
+                    // An open tunnel without reports has an entry node of release 0.5.0.
+                    let is_healthy = reports.is_healthy().await.unwrap_or_else(|_| is_open(&tunnel));
+                    is_healthy.then_some((tunnel, reports)).ok_or(())
+                });
+            }
+            if let Ok(Ok(found)) = timeout(TUNNEL_TIMEOUT, first_of(dials)).await {
+                return found;
+            }
+            pause = PROBE_INTERVAL.min(pause + SEARCH_BACKOFF);
+            sleep(pause).await;
+        }
     }
 
     /// Connects to the first member that responds at one of these TCP addresses.

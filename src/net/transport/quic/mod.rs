@@ -32,6 +32,7 @@ mod connection;
 mod revocation;
 mod handshake;
 mod stream_socket;
+mod entry_reports;
 mod tunnel;
 mod fallback;
 
@@ -54,7 +55,7 @@ pub use endpoint::{UNKNOWN, Windows, windows};
 pub use tls::{PeerProtocols, now_ms};
 
 use super::{
-    Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, IDLE_TIMEOUT_MS, MemberLocator, Peer, Pipe,
+    Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, EntryNode, IDLE_TIMEOUT_MS, Peer, Pipe,
     Transport, TransportCounts,
 };
 use crate::exec::Exec;
@@ -312,10 +313,10 @@ impl Transport for QuicTransport {
         })
     }
 
-    fn serve_tunnel(&self, stream: TcpStream, locate: MemberLocator) -> BoxFuture<'_, ()> {
+    fn serve_tunnel(&self, stream: TcpStream, entry: Arc<dyn EntryNode>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(server) = &self.server else { return };
-            if let Err(error) = server.serve(stream, locate).await {
+            if let Err(error) = server.serve(stream, entry).await {
                 tracing::debug!(%error, "refused a TCP tunnel");
             }
         })

@@ -1,5 +1,7 @@
 //! Tests of authentication and admission, over real QUIC on loopback addresses.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use nodenomad_model::metadata::access::directory::{CredentialOwner, key_record};
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::AccessRecord;
@@ -599,6 +601,22 @@ async fn handshake_waits_for_a_key_that_is_being_registered() {
     dialed.unwrap();
 }
 
+/// An entry node that knows only node 2.
+struct FakeEntry {
+    member: SocketAddr,
+    is_cut_off: AtomicBool,
+}
+
+impl EntryNode for FakeEntry {
+    fn locate(&self, node: NodeId) -> BoxFuture<'_, Option<SocketAddr>> {
+        Box::pin(std::future::ready((node == NodeId(2)).then_some(self.member)))
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
+    }
+}
+
 #[tokio::test]
 async fn tunnel_reaches_only_members_and_keeps_the_identity() {
     let authority = authority();
@@ -606,9 +624,7 @@ async fn tunnel_reaches_only_members_and_keeps_the_identity() {
     let entry = node(1);
     let member = node(2);
     let member_address = member.local_addr();
-    let locate: MemberLocator = Arc::new(move |id: NodeId| -> BoxFuture<'static, Option<SocketAddr>> {
-        Box::pin(std::future::ready((id == NodeId(2)).then_some(member_address)))
-    });
+    let locate = Arc::new(FakeEntry { member: member_address, is_cut_off: false.into() });
     let port = tokio::net::TcpListener::bind(loopback()).await.unwrap();
     let endpoint = Address(port.local_addr().unwrap().to_string());
     let ann =
@@ -616,7 +632,7 @@ async fn tunnel_reaches_only_members_and_keeps_the_identity() {
     let unresolvable = Address("a name without a port".to_owned());
     // Each round ends by breaking its tunnel.
     for udp_returns in [false, true] {
-        let serve = async { entry.serve_tunnel(port.accept().await.unwrap().0, Arc::clone(&locate)).await };
+        let serve = async { entry.serve_tunnel(port.accept().await.unwrap().0, locate.clone()).await };
         let requests = async {
             let connection = ann.connect(&unresolvable, Class::Client, Some(NodeId(2))).await.unwrap();
             let accepted = member.accept().await.unwrap();
@@ -640,4 +656,63 @@ async fn tunnel_reaches_only_members_and_keeps_the_identity() {
         };
         connection.closed().await;
     }
+}
+
+#[tokio::test]
+async fn tunnel_leaves_a_bad_entry_node_only_for_a_healthy_one() {
+    let authority = authority();
+    let node = |id| Arc::new(listen(mutual(authority.issue_node(NodeId(id), now_ms()).unwrap())));
+    let member = node(2);
+    let (ended, mut ended_tunnels) = mpsc::channel(64);
+    let mut entries = Vec::new();
+    for id in [1, 3] {
+        let port = tokio::net::TcpListener::bind(loopback()).await.unwrap();
+        let state = Arc::new(FakeEntry { member: member.local_addr(), is_cut_off: true.into() });
+        let (is_frozen, frozen) = watch::channel(false);
+        entries.push((port.local_addr().unwrap(), Arc::clone(&state), is_frozen));
+        let (entry, ended) = (node(id), ended.clone());
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = port.accept().await {
+                let (entry, state, ended, mut frozen) =
+                    (Arc::clone(&entry), Arc::clone(&state), ended.clone(), frozen.clone());
+                tokio::spawn(async move {
+                    let mut serving = entry.serve_tunnel(stream, state);
+                    tokio::select! {
+                        biased;
+                        _ = frozen.wait_for(|is_frozen| *is_frozen) => {}
+                        () = &mut serving => return ended.try_send(id).unwrap_or_default(),
+                    }
+                    // The socket stays open.
+                    std::future::pending::<()>().await;
+                });
+            }
+        });
+    }
+    let endpoints = entries.iter().map(|(address, ..)| Address(address.to_string())).collect();
+    let ann = dialer(mutual(authority.issue_client("ann", now_ms()).unwrap())).with_tcp_fallback(endpoints);
+    let unresolvable = Address("a name without a port".to_owned());
+    let connect = async || {
+        let connection = ann.connect(&unresolvable, Class::Client, Some(NodeId(2))).await.unwrap();
+        let entry = entries.iter().position(|(address, ..)| *address == connection.remote_addr()).unwrap();
+        (connection, entry, member.accept().await.unwrap())
+    };
+    let before_idle_timeout = Duration::from_millis(IDLE_TIMEOUT_MS - KEEP_ALIVE_MS);
+
+    // Both entry nodes are cut off, so the client rejects each of them in a search, and keeps its tunnel.
+    let (connection, first, _accepted) = connect().await;
+    let rejected = ended_tunnels.recv().await;
+    while ended_tunnels.recv().await == rejected {}
+    assert!(futures_util::FutureExt::now_or_never(connection.closed()).is_none());
+
+    entries[1 - first].1.is_cut_off.store(false, Ordering::Relaxed);
+    timeout(before_idle_timeout, connection.closed())
+        .await
+        .expect("the client leaves a node that is cut off");
+    let (connection, second, _accepted) = connect().await;
+    assert_ne!(second, first);
+
+    entries[first].1.is_cut_off.store(false, Ordering::Relaxed);
+    entries[second].2.send_replace(true);
+    timeout(before_idle_timeout, connection.closed()).await.expect("the client leaves a silent node");
+    assert_eq!(connect().await.1, first);
 }

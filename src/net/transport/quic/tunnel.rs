@@ -6,7 +6,7 @@
 //! | class | use |
 //! |---|---|
 //! | join | The entry node serves it, for a login or a certificate renewal. |
-//! | client | Each stream starts with a node ID as a big-endian `u64`. The entry node forwards the datagrams that follow to that member, and returns the member's datagrams. |
+//! | client | Each stream starts with a node ID as a big-endian `u64`. The entry node forwards the datagrams that follow to that member, and returns the member's datagrams. ID 0 requests the node's heartbeats (`entry_reports`). |
 //! | others | The connection is closed, because members use UDP. |
 //!
 //! The forwarded datagrams form a second QUIC connection, so mutual TLS is end to end. The member sees the client's
@@ -27,16 +27,17 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
 use super::connection::QuicConnection;
+use super::entry_reports::{REPORTS_ID, send_reports};
 use super::handshake::Acceptor;
 use super::stream_socket::{DATAGRAM_BYTES, StreamEndpoint, frame, read_datagram, tcp_pipe};
 use super::{
     CONNECTIONS_PER_ADDRESS_MAX, Class, Connection, HANDSHAKE_TIMEOUT_MS, IDLE_TIMEOUT_MS, Pipe, endpoint,
 };
-use crate::transport::{MemberLocator, TUNNEL_PREFACE};
+use crate::transport::{EntryNode, TUNNEL_PREFACE};
 use nodenomad_model::id::NodeId;
 
 /// The connections that one node forwards at a time. Members count them under that node's address, so this limit leaves
@@ -56,7 +57,7 @@ pub(super) struct TunnelServer {
 }
 
 impl TunnelServer {
-    pub(super) async fn serve(&self, mut stream: TcpStream, locate: MemberLocator) -> io::Result<()> {
+    pub(super) async fn serve(&self, mut stream: TcpStream, entry: Arc<dyn EntryNode>) -> io::Result<()> {
         let from = stream.peer_addr()?;
         if self.acceptor.dialer.loopback_only && !from.ip().to_canonical().is_loopback() {
             return Err(io::Error::other("insecure mode requires a loopback address"));
@@ -79,7 +80,7 @@ impl TunnelServer {
                 Class::Join => drop(queue.send(connection).await),
                 Class::Client => {
                     drop(queue);
-                    self.forward_streams(&connection, locate).await;
+                    self.forward_streams(&connection, entry).await;
                 }
                 Class::Control | Class::Append | Class::Bulk => connection.close("members must use UDP"),
             }
@@ -88,7 +89,7 @@ impl TunnelServer {
         Ok(())
     }
 
-    async fn forward_streams(&self, tunnel: &QuicConnection, locate: MemberLocator) {
+    async fn forward_streams(&self, tunnel: &QuicConnection, entry: Arc<dyn EntryNode>) {
         // The audit log has this node's address, so only this line records the client's.
         tracing::info!(peer = %tunnel.peer, from = %tunnel.remote_addr(), "accepted a TCP tunnel");
         tunnel.connection.set_send_window(SEND_WINDOW_BYTES);
@@ -97,21 +98,24 @@ impl TunnelServer {
                 self.acceptor.counts.crowd.inc();
                 continue;
             };
-            let forwarding = forward(pipe, Arc::clone(&locate));
+            let forwarding = forward(pipe, Arc::clone(&entry), permit);
             self.acceptor.exec.spawn(async move {
                 let result = forwarding.await;
                 tracing::debug!(?result, "stopped forwarding a connection");
-                drop(permit);
             });
         }
     }
 }
 
 /// Forwards the datagrams of one stream until either side fails or the member falls silent.
-async fn forward(pipe: Pipe, locate: MemberLocator) -> io::Result<()> {
+async fn forward(pipe: Pipe, entry: Arc<dyn EntryNode>, permit: OwnedSemaphorePermit) -> io::Result<()> {
     let mut reader = BufReader::new(pipe.reader);
     let node = NodeId(timeout(SETUP_TIMEOUT, reader.read_u64()).await??);
-    let member = timeout(SETUP_TIMEOUT, locate(node)).await?;
+    if node == REPORTS_ID {
+        drop(permit);
+        return send_reports(&*entry, pipe.writer).await;
+    }
+    let member = timeout(SETUP_TIMEOUT, entry.locate(node)).await?;
     let mut member = member.ok_or_else(|| io::Error::other(format!("{node} is not a reachable member")))?;
     if member.ip().is_unspecified() {
         // A node on `[::]` also accepts IPv4, and a container may lack `::1`.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nodenomad_redis::txn::wait_queue::POLL_INTERVAL;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use nodenomad_simulation::{World, for_first, for_seeds};
@@ -199,32 +199,75 @@ fn all_subscribers_see_the_same_order() {
     });
 }
 
-/// In the first round, the other gateway starts too late to learn of the blocked client, so it sends no
-/// notification.
+/// Blocks a client on machine 0, runs `before_push`, and pushes through machine `pusher`. Returns how long after the push
+/// the client is served.
+async fn delay_of_pop(
+    gateways: &RedisGateways,
+    pusher: usize,
+    before_push: impl Future,
+    after_push: impl FnOnce(),
+) -> Duration {
+    let mut waiting = gateways.connect(0).await.unwrap();
+    assert_eq!(
+        waiting.pipeline_with_timeout(Duration::from_secs(1), &[split_args("BLPOP queue 0")]).await,
+        None
+    );
+    before_push.await;
+    let pushed = gateways.connect(pusher).await.unwrap().pipeline(&[split_args("RPUSH queue x")]).await;
+    assert_eq!(pushed, Some(vec![RespReply::Integer(1)]));
+    after_push();
+    let begin = Instant::now();
+    let popped = waiting.receive().await;
+    assert!(matches!(popped, Some(RespReply::Array(Some(_)))), "{popped:?}");
+    begin.elapsed()
+}
+
+#[test]
+fn blocking_pop_is_served_at_once_through_a_gateway_that_has_just_started() {
+    for_seeds(
+        "blocking_pop_is_served_at_once_through_a_gateway_that_has_just_started",
+        [1, 2, 3],
+        |world| async move {
+            let client = world.start_cluster(3).await;
+            let gateways = RedisGateways::new(&world);
+            let join = async {
+                world.transfer_all_leaders(&client, 0).await;
+                world.join(&world.token().await).await;
+            };
+            let restart = async {
+                world.machine(2).crash();
+                world.start_all().await;
+                world.transfer_all_leaders(&client, 2).await;
+            };
+            let delays = [
+                delay_of_pop(&gateways, 1, async {}, || {}).await,
+                delay_of_pop(&gateways, 2, restart, || {}).await,
+                delay_of_pop(&gateways, 3, join, || {}).await,
+                delay_of_pop(&gateways, 1, sleep(5 * POLL_INTERVAL), || {}).await,
+            ];
+            assert!(delays.iter().all(|delay| *delay < Duration::from_millis(300)), "{delays:?}");
+        },
+    );
+}
+
 #[test]
 fn blocking_pop_is_served_through_any_gateway_even_without_a_notification() {
     for_seeds(
         "blocking_pop_is_served_through_any_gateway_even_without_a_notification",
         [1],
         |world| async move {
-            world.start_cluster(3).await;
+            let client = world.start_cluster(3).await;
+            world.transfer_all_leaders(&client, 1).await;
             let gateways = RedisGateways::new(&world);
-            let mut waiting = gateways.connect(0).await.unwrap();
-            let second = Duration::from_secs(1);
-            for (after, within) in
-                [(second, POLL_INTERVAL), (Duration::ZERO, second), (POLL_INTERVAL * 5, second)]
-            {
-                let push = async {
-                    sleep(after).await;
-                    gateways.connect(1).await.unwrap().pipeline(&[split_args("RPUSH queue x")]).await.unwrap()
-                };
-                let pop = [split_args("BLPOP queue 0")];
-                let (popped, _) = tokio::join!(waiting.pipeline_with_timeout(after + within, &pop), push);
-                assert!(
-                    matches!(popped.as_deref(), Some([RespReply::Array(Some(_))])),
-                    "after {after:?}: {popped:?}"
-                );
-            }
+            let isolate = |is_cut| [1, 2].into_iter().for_each(|other| world.partition(0, other, is_cut));
+            let mut publisher = gateways.connect(1).await.unwrap();
+            let cut = async {
+                isolate(true);
+                // After this, the pusher's node skips the silent one.
+                publisher.pipeline(&[split_args("PUBLISH news x")]).await.unwrap();
+            };
+            let delay = delay_of_pop(&gateways, 1, cut, || isolate(false)).await;
+            assert!((Duration::from_secs(1)..=POLL_INTERVAL).contains(&delay), "{delay:?}");
         },
     );
 }

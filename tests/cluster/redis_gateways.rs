@@ -1,5 +1,6 @@
 //! What the Redis gateways of several nodes present together: the cursors of scans, the topology, and exports.
 
+use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use nodenomad_redis::GatewayOptions;
 use nodenomad_redis::import::{ExportOptions, Import};
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -207,6 +208,79 @@ fn sentinels_name_a_gateway_with_a_quorum_and_announce_the_next() {
             "LOADING",
         );
     });
+}
+
+#[test]
+fn a_sentinel_that_is_cut_off_names_the_gateways_on_the_other_side_in_turn() {
+    for_seeds(
+        "a_sentinel_that_is_cut_off_names_the_gateways_on_the_other_side_in_turn",
+        [1],
+        |world| async move {
+            world.start_cluster(5).await;
+            let gateways = RedisGateways::new(&world);
+            for n in 1..5 {
+                execute(&mut gateways.connect(n).await.unwrap(), "PING").await;
+            }
+            let sentinel = &mut gateways.connect(0).await.unwrap();
+            assert_eq!(items(&execute(sentinel, "SENTINEL REPLICAS mymaster").await).len(), 4);
+            for other in 2..5 {
+                world.partition(0, other, true);
+                world.partition(1, other, true);
+            }
+            let mut named = BTreeSet::new();
+            let begin = Instant::now();
+            while begin.elapsed() < 20 * SECOND {
+                sleep(SECOND / 2).await;
+                named.insert(described_node(&execute(sentinel, "SENTINEL MASTER mymaster").await));
+            }
+            assert_eq!(named, [2, 3, 4].map(|n| world.machine(n).id()).into());
+        },
+    );
+}
+
+/// Returns whether the gateway closes the connection, rather than staying silent.
+async fn is_closed(connection: &mut RespConnection) -> bool {
+    matches!(timeout(SECOND, connection.receive()).await, Ok(None))
+}
+
+#[test]
+fn a_gateway_that_is_cut_off_disconnects_only_clients_that_can_fail_over() {
+    for (cluster_mode, uses_sentinel) in [(false, false), (false, true), (true, false)] {
+        let name = "a_gateway_that_is_cut_off_disconnects_only_clients_that_can_fail_over";
+        for_seeds(name, [1], move |world| async move {
+            let client = world.start_cluster(3).await;
+            world.transfer_all_leaders(&client, 1).await;
+            let options = GatewayOptions { cluster_mode, ..GatewayOptions::default() };
+            let gateways = RedisGateways::with_options(&world, options);
+            let mut connections = connect_to_all(&gateways).await;
+            if uses_sentinel {
+                execute(&mut connections[2], "SENTINEL MASTER mymaster").await;
+            }
+            let mut subscriber = gateways.connect(0).await.unwrap();
+            execute(&mut subscriber, "SUBSCRIBE news").await;
+            let mut blocked = gateways.connect(0).await.unwrap();
+            assert_eq!(blocked.pipeline_with_timeout(SECOND, &[split_args("BLPOP queue 0")]).await, None);
+
+            [1, 2].into_iter().for_each(|other| world.partition(0, other, true));
+            sleep(4 * SECOND).await;
+            let can_fail_over = cluster_mode || uses_sentinel;
+            assert_eq!(is_closed(&mut subscriber).await, can_fail_over);
+            if can_fail_over {
+                let code = if uses_sentinel { "READONLY" } else { "LOADING" };
+                assert_error(&timeout(SECOND, blocked.receive()).await.unwrap().unwrap(), code);
+            }
+            assert_eq!(is_closed(&mut blocked).await, can_fail_over);
+            let replies = connections[0].pipeline(&["INCR n", "PING"].map(split_args)).await.unwrap();
+            assert_error(&replies[0], "UNAVAILABLE");
+            assert_eq!(replies[1], RespReply::Status("PONG".to_owned()));
+            assert_eq!(is_closed(&mut connections[0]).await, can_fail_over);
+
+            // An operator can still examine the node.
+            let mut operator = gateways.connect(0).await.unwrap();
+            execute(&mut operator, "INFO server").await;
+            assert!(!is_closed(&mut operator).await);
+        });
+    }
 }
 
 #[test]

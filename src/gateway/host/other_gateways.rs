@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::wire::{GatewayCall, KeyNotice};
+use nodenomad_node::features::pubsub::announcement_request;
 use nodenomad_node::serve::GatewayCaller;
 use tokio::sync::broadcast;
 
@@ -22,6 +23,11 @@ impl Host {
     /// Sends a notice to the gateways of all other nodes. Delivery is not guaranteed.
     pub async fn notify(&self, notice: KeyNotice) {
         self.0.node.requests.messages.notify(notice).await;
+    }
+
+    /// Makes the gateways of all other nodes announce their blocked clients again.
+    pub async fn request_announcements(&self) {
+        self.notify(announcement_request()).await;
     }
 
     /// The notices that other nodes send from now on.

@@ -10,6 +10,8 @@ use crate::error_replies::{NOT_AN_INTEGER, OVERFLOW, TOO_LONG};
 /// Most clients retry the command after either of these two errors.
 const LOADING: &str = "LOADING Redis is loading the dataset in memory";
 const CONTENDED: &str = "TRYAGAIN the command conflicted with other writes every time";
+/// Sentinel clients take this error for a change of the master. node-redis ignores a disconnection if it can reconnect.
+pub const NOT_MASTER: &str = "READONLY this node is cut off from the cluster; nothing changed";
 
 pub fn to_error_reply(error: &Error) -> Reply {
     let cause = error.cause();

@@ -194,11 +194,7 @@ pub fn start_executor(host: &Host) {
         let scripts = script_runtime(&host, &rng).await;
         let waiters = WaitQueues::new(host.clone());
         let scheduler = Scheduler::new(Arc::clone(&waiters), scripts, host, rng);
-        tokio::join!(
-            scheduler.serve_other_nodes(|_, _| None),
-            waiters.receive_notices(),
-            waiters.poll_periodically()
-        );
+        tokio::join!(scheduler.serve_other_nodes(|_, _| None), waiters.run());
     });
 }
 
@@ -268,6 +264,12 @@ impl RedisGateway {
         if self.discovery.is_some() { "cluster" } else { "standalone" }
     }
 
+    /// Whether the node is cut off, and has clients that would find another gateway. Most of them look for one only after
+    /// a disconnection.
+    fn sheds_clients(&self) -> bool {
+        (*self.has_sentinel_clients.borrow() || self.discovery.is_some()) && self.host.is_cut_off()
+    }
+
     /// Responds to the query of another gateway, which acts for `caller`.
     fn answer(&self, caller: &Caller, query: PeerQuery) -> Option<Bytes> {
         match query {
@@ -291,8 +293,8 @@ impl RedisGateway {
         tokio::join!(
             close_revoked_connections(self),
             self.scheduler.serve_other_nodes(move |caller, query| gateway.upgrade()?.answer(caller, query)),
-            self.waiters.receive_notices(),
-            self.waiters.poll_periodically()
+            self.waiters.run(),
+            release_waiting_clients(self)
         );
     }
 }
@@ -338,6 +340,19 @@ async fn close_revoked_connections(gateway: &RedisGateway) {
     }
 }
 
+/// Disconnects the clients that would wait on a node that is cut off, without sending a command that it could refuse.
+async fn release_waiting_clients(gateway: &RedisGateway) {
+    loop {
+        gateway.host.until_cut_off().await;
+        if gateway.sheds_clients() {
+            // The node refuses their next attempt.
+            gateway.waiters.wake_all();
+            let all = gateway.connections.all();
+            all.iter().filter(|it| it.state().is_subscribed()).for_each(|it| it.close());
+        }
+    }
+}
+
 /// Performs the handshake on a new TCP connection and then serves it.
 async fn handle_connection(gateway: Arc<RedisGateway>, stream: TcpStream, _permit: ConnectionPermit) {
     // Disable Nagle's algorithm, which would delay small replies.
@@ -364,6 +379,7 @@ async fn serve_connection(gateway: Arc<RedisGateway>, mut stream: Transport, pee
     };
     match ended {
         Ok(CloseReason::Closed) => {}
+        Ok(CloseReason::CutOff) => stream.close_with(&[]).await,
         Ok(CloseReason::ProtocolViolation(error)) => {
             let (reply, mut last) = (Reply::error(format!("ERR Protocol error: {error}")), BytesMut::new());
             reply.encode(Protocol::Resp2, &mut last);

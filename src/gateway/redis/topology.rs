@@ -26,7 +26,7 @@ use nodenomad_resp::reply::Reply;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::peer_query::PeerQuery;
+use crate::peer_query::{PeerQuery, Unreachable};
 
 /// The number of hash slots in Redis Cluster.
 pub const SLOTS: u16 = 16_384;
@@ -34,6 +34,8 @@ pub const SLOTS: u16 = 16_384;
 const TOPOLOGY_TTL: Duration = Duration::from_millis(200);
 /// How long a gateway that has found few others waits for the meta shard, before it considers itself cut off.
 const META_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a gateway that is cut off keeps to one guess of the primary.
+const GUESS_SECONDS: u64 = 2;
 
 /// A live gateway.
 #[derive(Clone, PartialEq)]
@@ -44,7 +46,7 @@ pub struct Endpoint {
     pub port: u16,
 }
 
-/// The live gateways in the order of their node IDs, so the primary is the first. Not empty.
+/// The live gateways, starting with the primary. Not empty.
 pub struct Topology(Vec<Endpoint>);
 
 /// Finds the live gateways that respond to one kind of query.
@@ -53,6 +55,8 @@ pub struct Discovery {
     pub address: String,
     query: PeerQuery,
     last: Mutex<Option<Lookup>>,
+    /// The other gateways of the last topology, except those that are cut off together with this one.
+    others: parking_lot::Mutex<Vec<Endpoint>>,
 }
 
 struct Lookup {
@@ -62,7 +66,7 @@ struct Lookup {
 
 impl Discovery {
     pub fn new(address: String, query: PeerQuery) -> Discovery {
-        Discovery { address, query, last: Mutex::default() }
+        Discovery { address, query, last: Mutex::default(), others: parking_lot::Mutex::default() }
     }
 
     /// The current topology, or `None` if this node is cut off from the cluster.
@@ -75,27 +79,48 @@ impl Discovery {
         last.as_ref()?.found.clone()
     }
 
+    /// The gateways that probably still serve while this one is cut off. They take turns as the primary, because this
+    /// node cannot tell which of them have failed.
+    pub fn guess(&self, uptime: Duration) -> Option<Arc<Topology>> {
+        let mut others = self.others.lock().clone();
+        let turn = (uptime.as_secs() / GUESS_SECONDS).checked_rem(others.len() as u64)?;
+        others.rotate_left(turn as usize);
+        Some(Arc::new(Topology(others)))
+    }
+
     async fn query_members(&self, caller: &Caller, host: &Host) -> Option<Topology> {
         let members = host.members();
         let found = join_all(members.iter().map(|node| self.query(*node, caller, host))).await;
-        let mut live: Vec<Endpoint> = found.into_iter().flatten().collect();
+        let responders = members.iter().zip(&found).filter(|(_, found)| found.is_ok());
+        let responders: Vec<NodeId> = responders.map(|(node, _)| *node).collect();
+        let mut live: Vec<Endpoint> = found.into_iter().flatten().flatten().collect();
         live.sort_unstable_by_key(|endpoint| endpoint.node);
         // The missing members may have no gateway, or this node may be on the wrong side of a partition.
         if 2 * live.len() <= members.len() {
+            self.others.lock().retain(|other| !responders.contains(&other.node));
             timeout(META_TIMEOUT, caller.client(ReadPurpose::ForCaller).cluster_version())
                 .await
                 .ok()?
                 .ok()?;
         }
-        (!live.is_empty() && !host.is_cut_off()).then_some(Topology(live))
+        if live.is_empty() || host.is_cut_off() {
+            return None;
+        }
+        *self.others.lock() = live.iter().filter(|other| other.node != host.node()).cloned().collect();
+        Some(Topology(live))
     }
 
-    async fn query(&self, node: NodeId, caller: &Caller, host: &Host) -> Option<Endpoint> {
+    async fn query(
+        &self,
+        node: NodeId,
+        caller: &Caller,
+        host: &Host,
+    ) -> Result<Option<Endpoint>, Unreachable> {
         if node == host.node() {
-            return Endpoint::parse(node, &self.address);
+            return Ok(Endpoint::parse(node, &self.address));
         }
-        let address = self.query.clone().send(node, caller, host).await.ok()??;
-        Endpoint::parse(node, std::str::from_utf8(&address).ok()?)
+        let address = self.query.clone().send(node, caller, host).await?;
+        Ok(address.and_then(|address| Endpoint::parse(node, std::str::from_utf8(&address).ok()?)))
     }
 }
 

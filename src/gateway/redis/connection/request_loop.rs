@@ -9,6 +9,9 @@
 //! keeps reading. It buffers commands, not replies, because a short command can have a very large reply. Past the
 //! budget, TCP backpressure applies.
 //!
+//! **Failover.** After a node that is cut off has refused a command, it may close the connection, so that the client
+//! looks for another gateway. Every command that it has executed gets its reply first.
+//!
 //! **Memory.** An argument is read only after memory for all of it is reserved. If none becomes free in time,
 //! the command is rejected and the rest of it is discarded as it arrives.
 
@@ -25,7 +28,7 @@ use nodenomad_resp::reply::{Protocol, Reply, SHARED_MIN_BYTES};
 use nodenomad_resp::request::{AuthState, ProtocolError, RequestParser};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster_errors::{to_error_reply, without_retry};
+use crate::cluster_errors::{NOT_MASTER, to_error_reply, without_retry};
 use crate::connection::connections::Connection;
 use crate::connection::output::OutputBuffer;
 use crate::connection::peer::is_local;
@@ -49,6 +52,8 @@ const SLOW_COMMAND: Duration = Duration::from_millis(250);
 /// How a connection ended without an I/O error.
 pub enum CloseReason {
     Closed,
+    /// The client should use another gateway.
+    CutOff,
     /// The client violated the protocol, so nothing that follows can be parsed.
     ProtocolViolation(ProtocolError),
 }
@@ -66,6 +71,8 @@ struct ConnectionIo<'c> {
     admitted_bytes: usize,
     /// A command may have changed something since the client last waited for all its replies.
     has_changed: bool,
+    /// A command was refused while the gateway was shedding its clients.
+    is_shed: bool,
 }
 
 /// Serves commands until the connection ends.
@@ -79,6 +86,7 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
         memory: session.gateway.host.request_memory().reservation(),
         admitted_bytes: 0,
         has_changed: false,
+        is_shed: false,
     };
     let auth_deadline = Instant::now() + AUTH_TIMEOUT;
     loop {
@@ -121,6 +129,7 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
                 }
                 conn.write().await?;
             }
+            Ok(None) if conn.is_shed => return Ok(CloseReason::CutOff),
             Ok(None) => {
                 let must_authenticate =
                     sender == AuthState::Unauthenticated && !is_local(session.connection.peer.to);
@@ -318,8 +327,13 @@ impl ConnectionIo<'_> {
     ) -> io::Result<()> {
         let (mut is_slow, mut has_changed) = (false, false);
         for mut response in responses {
-            match without_retry(&response.reply) {
+            let refusal = without_retry(&response.reply);
+            self.is_shed |= refusal.is_some() && session.gateway.sheds_clients();
+            match refusal {
                 Some(error) if self.has_changed || is_followed || self.has_input() => response.reply = error,
+                Some(_) if self.is_shed && *session.gateway.has_sentinel_clients.borrow() => {
+                    response.reply = Reply::error(NOT_MASTER);
+                }
                 Some(_) => {}
                 None => has_changed |= !matches!(response.kind, CommandKind::Read | CommandKind::Other),
             }

@@ -46,8 +46,12 @@ impl Session {
             _ => return wrong_subcommand("sentinel", SUBCOMMANDS, &args[1]),
         }
         self.gateway.has_sentinel_clients.send_replace(true);
-        let Some(topology) = sentinels.topology(&self.caller, host).await else {
-            // Clients then try their next sentinel. After most errors for `MASTERS`, redis-py would give up.
+        let topology = sentinels.topology(&self.caller, host).await;
+        // Lettuce asks only the first sentinel that accepts its connection, so after an error it would stay here.
+        let guess =
+            || sentinels.guess(self.gateway.started_at.elapsed()).filter(|_| subcommand != b"MASTERS");
+        let Some(topology) = topology.or_else(guess) else {
+            // Most clients then try their next sentinel. After most errors for `MASTERS`, redis-py would give up.
             return match subcommand.as_slice() {
                 b"MASTERS" => Reply::Array(Vec::new()),
                 _ => Reply::error("LOADING this node cannot reach the cluster"),

@@ -159,6 +159,7 @@ impl Redirects {
             more: vec![target.key.to_name()],
             sequence: escalation.conflicts,
             waited_us: vec![attempt_took.as_micros() as u64],
+            ..KeyNotice::default()
         };
         if self.follow(&notice) == Some(true) {
             // The job must not wait for a node that has failed.

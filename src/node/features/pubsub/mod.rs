@@ -61,7 +61,7 @@ use dedup::{SeenMessages, SequenceAllocator};
 use outgoing::{BATCH_MAX, OutgoingQueues};
 use peers::{NoResponse, PubSubPeers};
 
-pub use peers::{CONTROL_MAX_BYTES, PubSubDeps};
+pub use peers::{CONTROL_MAX_BYTES, PubSubDeps, announcement_request};
 pub use subscribers::{
     BACKLOG_MAX_BYTES, CHANNELS_MAX, Delivery, PATTERNS_MAX, QUEUED_OVERHEAD_BYTES, Subscriber,
     SubscriptionLimit,
@@ -96,15 +96,16 @@ impl PubSub {
     /// `incarnation` is unique across all incarnations of all nodes. `budget_bytes` bounds the messages that
     /// subscribers have not read.
     pub fn new(deps: PubSubDeps, incarnation: u64, budget_bytes: usize) -> PubSub {
+        let notices = broadcast::Sender::new(NOTICES_MAX);
         PubSub {
             node: deps.node,
-            remote: PubSubPeers::new(deps),
+            remote: PubSubPeers::new(deps, notices.clone()),
             subscribers: subscribers::Subscribers::new(budget_bytes),
             sequence: SequenceAllocator::new(incarnation),
             outgoing: OutgoingQueues::default(),
             seen: Mutex::default(),
             broadcast_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
-            notices: broadcast::Sender::new(NOTICES_MAX),
+            notices,
             gateway: Mutex::default(),
         }
     }

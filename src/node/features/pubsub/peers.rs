@@ -7,7 +7,7 @@
 //! writes wait for it. Other calls wait for the probe, because a missed message disconnects subscribers.
 //!
 //! A member that has missed a message is notified of the gap, as long as both it and this node keep running.
-//! The message itself is not resent.
+//! The message itself is not resent. The member has also missed notices, so this node's gateways repeat theirs.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -22,9 +22,10 @@ use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::transport::Class;
-use nodenomad_net::wire::{MessageReply, MessageRequest, MissedMessage, message_request::Body};
+use nodenomad_net::wire::{KeyNotice, MessageReply, MessageRequest, MissedMessage, message_request::Body};
 use parking_lot::Mutex;
 use prost::Message as _;
+use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::liveness::failover::{Failover, PROBE_DELAY};
@@ -67,6 +68,8 @@ pub struct PubSubPeers {
     failover: Failover,
     pub exec: Exec,
     retrying: Mutex<BTreeMap<NodeId, RetryState>>,
+    /// The notices for this node's gateways.
+    notices: broadcast::Sender<KeyNotice>,
 }
 
 /// The state of a member that is being retried until it responds.
@@ -78,9 +81,18 @@ struct RetryState {
 }
 
 impl PubSubPeers {
-    pub fn new(deps: PubSubDeps) -> Arc<PubSubPeers> {
+    pub fn new(deps: PubSubDeps, notices: broadcast::Sender<KeyNotice>) -> Arc<PubSubPeers> {
         let PubSubDeps { node, view, peers, relays, failover, exec } = deps;
-        Arc::new(PubSubPeers { node, view, peers, relays, failover, exec, retrying: Mutex::default() })
+        Arc::new(PubSubPeers {
+            node,
+            view,
+            peers,
+            relays,
+            failover,
+            exec,
+            retrying: Mutex::default(),
+            notices,
+        })
     }
 
     pub fn all(&self) -> Vec<NodeId> {
@@ -173,6 +185,9 @@ impl PubSubPeers {
             return false;
         }
         let mut all = self.retrying.lock();
+        if all.get(&node).is_some_and(|retrying| retrying.is_silent) {
+            let _ = self.notices.send(announcement_request()); // this node may have no gateway
+        }
         match all.get_mut(&node) {
             // The member missed another message before this response arrived.
             Some(retrying) if retrying.missed_at != missed_at => {
@@ -211,6 +226,11 @@ impl PubSubPeers {
         }
         Err(NoResponse)
     }
+}
+
+/// The notice that makes a gateway announce its blocked clients again.
+pub fn announcement_request() -> KeyNotice {
+    KeyNotice { wants_announcements: true, came: true, ..KeyNotice::default() }
 }
 
 /// Retries a member until it responds or leaves the cluster.

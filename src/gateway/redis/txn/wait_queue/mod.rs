@@ -7,7 +7,8 @@
 //!
 //! **Notices.** After a write, a gateway sends a notice to the other gateways if it knows that they have waiters for the
 //! key. A gateway announces a key when its queue is created, and repeats that while the queue exists. Notices
-//! can be lost, so each gateway also polls all keys that have a queue, many per request.
+//! can be lost, so each gateway also polls all keys that have a queue, many per request. It announces and polls
+//! at once when another gateway starts, or a silent node responds again.
 //!
 //! **Order between nodes.** While several gateways wait for one list or sorted set, each announces the age of its
 //! first client whenever that client changes. A gateway starts no round while another has an older client, for at most
@@ -24,9 +25,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
 
 use crate::txn::remote_waiters::{Announcement, DatabaseKey, RemoteWaiters, YIELD_TIMEOUT};
 pub use crate::txn::remote_waiters::{REMOTE_KEYS_MAX, REMOTE_KEYS_MAX_BYTES};
@@ -46,6 +48,8 @@ const BATCH_KEYS: usize = 512;
 pub struct WaitQueues {
     host: Host,
     table: Mutex<QueueTable>,
+    /// Another gateway has missed announcements.
+    poll_now: Notify,
 }
 
 #[derive(Default)]
@@ -290,7 +294,7 @@ impl QueueTable {
 
 impl WaitQueues {
     pub fn new(host: Host) -> Arc<WaitQueues> {
-        Arc::new(WaitQueues { host, table: Mutex::default() })
+        Arc::new(WaitQueues { host, table: Mutex::default(), poll_now: Notify::new() })
     }
 
     /// Joins the back of the queues of these keys. Returns once new queues have been announced to the other
@@ -364,6 +368,11 @@ impl WaitQueues {
         }
     }
 
+    /// Makes all local waiters check their keys.
+    pub fn wake_all(&self) {
+        self.table.lock().local.values_mut().for_each(KeyQueues::set_ready);
+    }
+
     fn send(&self, notice: KeyNotice) {
         let host = self.host.clone();
         self.host.exec().spawn(async move { host.notify(notice).await });
@@ -373,12 +382,29 @@ impl WaitQueues {
         table.announcements(self.host.node().0, names).into_iter().for_each(|notice| self.send(notice));
     }
 
-    /// Processes notices from other gateways.
-    pub async fn receive_notices(&self) {
-        let mut notices = self.host.notices();
+    /// Exchanges notices with the other gateways.
+    pub async fn run(&self) {
+        let notices = self.host.notices();
+        tokio::join!(self.receive_notices(notices), self.request_announcements(), self.poll_periodically());
+    }
+
+    /// Repeats the request when the members change, because a node that has just started may not know all of them.
+    async fn request_announcements(&self) {
+        let mut changes = self.host.metadata_changes();
+        loop {
+            let members = self.host.members();
+            self.host.request_announcements().await;
+            while self.host.members() == members {
+                changes.changed().await;
+            }
+        }
+    }
+
+    async fn receive_notices(&self, mut notices: Receiver<KeyNotice>) {
         loop {
             match notices.recv().await {
                 Ok(notice) if notice.contended => {}
+                Ok(notice) if notice.wants_announcements => self.poll_now.notify_one(),
                 Ok(notice) => self.handle_notice(notice),
                 Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
@@ -411,9 +437,9 @@ impl WaitQueues {
 
     /// Periodically polls and announces the keys that have waiters, to recover from lost notices. Never
     /// returns.
-    pub async fn poll_periodically(&self) {
+    async fn poll_periodically(&self) {
         loop {
-            sleep(POLL_INTERVAL).await;
+            let _ = timeout(POLL_INTERVAL, self.poll_now.notified()).await;
             self.table.lock().remote.expire();
             let names: Vec<DatabaseKey> = self.table.lock().local.keys().cloned().collect();
             for batch in batches(&names) {

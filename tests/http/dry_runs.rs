@@ -1,5 +1,7 @@
 //! A dry run changes nothing, and fails exactly as the request itself does.
 
+use nodenomad_client::Error;
+use nodenomad_net::wire::{AccessRequest, RoleRemove, access_request, admin_request};
 use serde_json::{Value, json};
 
 use crate::support::process::commands::succeeds;
@@ -145,4 +147,17 @@ async fn the_dry_runs_of_a_deletion_and_its_undo_count_the_keys() {
     assert_eq!(undo["summary"], format!("an undo of job {} would revert 2 keys", deleted["job"]));
     assert!(undo["warnings"].to_string().contains("d/2"), "{undo}");
     assert_eq!(http.get("/v1/kv/count?prefix=d/").await.ok()["count"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_without_a_dry_run_is_refused_instead_of_executed() {
+    let cluster = Cluster::single();
+    let client = cluster.client().await;
+    succeeds(&cluster, "role add shop read:shop/");
+    let body = Some(access_request::Body::RoleRemove(RoleRemove { name: "shop".to_owned() }));
+    let dry_run = admin_request::Body::Access(AccessRequest { body }).or_dry_run(true);
+    for request in [dry_run.clone(), dry_run.or_dry_run(true)] {
+        assert!(matches!(client.admin(request).await, Err(Error::Invalid(_))));
+    }
+    Http::admin(&cluster, 0).await.get("/v1/roles/shop").await.ok();
 }

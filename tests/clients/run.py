@@ -4,8 +4,8 @@
     run.py [PROGRAM ...]                              run these programs, or all of them
     run.py --gateways HOST:PORT[,...] [PROGRAM ...]   use running servers, such as Redis, and kill no node
 
-NOMAD is the path of the executable. NODE_PATH, PYTHON, JARS (a folder), REDIS_CLI and REDIS_EXPORTER locate the client
-libraries. A program whose libraries are missing is reported as skipped.
+NOMAD is the path of the executable. NODE_PATH, PYTHON, JARS (with a folder per program), REDIS_CLI and REDIS_EXPORTER
+locate the client libraries. A program whose libraries are missing is reported as skipped.
 """
 
 import argparse
@@ -84,24 +84,24 @@ def command_for(program, scratch):
         return (["node", program], None) if available else (None, "Node.js or its packages are not installed")
     if program.endswith(".rb"):
         return (["ruby", program], None) if shutil.which("sidekiq") else (None, "Sidekiq is not installed")
-    if program == "spring_session":
-        jars = Path(os.environ.get("JARS", HERE / program / "target" / "dependency")).resolve()
-        available = shutil.which("java") and any(jars.glob("spring-session-*.jar"))
+    if (HERE / program / "pom.xml").exists():
+        jars = Path(os.environ.get("JARS", HERE.parents[1] / "target/tools/clients/jars"), program).resolve()
+        available = shutil.which("java") and (jars / "pom.xml").exists()
         # The optimizing compiler only slows down so short a run.
-        command = ["java", "-XX:TieredStopAtLevel=1", "-Xmx256m", "-cp", f"{jars}/*", f"{program}/Sessions.java"]
+        command = ["java", "-XX:TieredStopAtLevel=1", "-Xmx256m", "-cp", f"{jars}/*", *(HERE / program).glob("*.java")]
         return (command, None) if available else (None, "Java or the libraries in pom.xml are not installed")
     if program == "redis_rs":
         options = ["--quiet", "--manifest-path", HERE / program / "Cargo.toml"]
         available = subprocess.run(["cargo", "fetch", *options], capture_output=True).returncode == 0
         return (["cargo", "run", *options], None) if available else (None, "redis-rs cannot be fetched")
-    if program.startswith("go_redis"):
+    if (HERE / program / "go.mod").exists():
         # The dependencies are resolved in a copy, so that the checkout stays unchanged.
         folder = shutil.copytree(HERE / program, scratch / program, dirs_exist_ok=True)
         tidy = ["go", "mod", "tidy"]
         available = shutil.which("go") and subprocess.run(tidy, cwd=folder, capture_output=True).returncode == 0
         if available:
-            subprocess.run(["go", "build", "-o", program], cwd=folder, check=True)
-        return ([folder / program], None) if available else (None, "Go is not installed, or go-redis cannot be fetched")
+            subprocess.run(["go", "build", "-o", "program"], cwd=folder, check=True)
+        return ([folder / "program"], None) if available else (None, "Go is not installed, or go-redis cannot be fetched")
     available = shutil.which(os.environ.setdefault("REDIS_CLI", "redis-cli"))
     return (["bash", program], None) if available else (None, "redis-cli is not installed")
 

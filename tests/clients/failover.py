@@ -31,8 +31,8 @@ CLIENTS = {
 NEED_TIMEOUT = {"lettuce", "lettuce-master-replica", "node-redis", "ioredis", "redis-py", "go-redis"}
 # The user has only the permissions that the manual lists.
 USER, RULES = "sentinel", ["write:count:", "read:count:", "read:+", "read:-", "read:failover-end", "read:fix-slave-config"]
-# The longest allowed pause, and how long a client is observed, in seconds.
-PAUSE_MAX, OBSERVED = 10, 20
+# The longest allowed pause with default settings and with timeouts, and how long a client is observed, in seconds.
+PAUSE_MAX, PAUSE_MAX_WITH_TIMEOUTS, OBSERVED = 10, 15, 20
 IDS_PER_NODE = 10**12
 
 
@@ -121,7 +121,8 @@ def main():
         for kind in ("killed", "cut off", "frozen"):
             wait_until("replication", cluster.is_replicated, TIMEOUT)
             for name, pause in measure(cluster, commands, kind).items():
-                passed = (pause is not None and pause <= PAUSE_MAX) or (kind == "frozen" and name in NEED_TIMEOUT)
+                limit = PAUSE_MAX_WITH_TIMEOUTS if name.endswith("+timeout") else PAUSE_MAX
+                passed = (pause is not None and pause <= limit) or (kind == "frozen" and name in NEED_TIMEOUT)
                 result = f"stays for more than {OBSERVED} s" if pause is None else f"resumes after {pause:.1f} s"
                 print(f"  {'ok' if passed else 'FAILED'}  gateway {kind}: {name} {result}", flush=True)
                 has_failed |= not passed

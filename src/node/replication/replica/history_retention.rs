@@ -35,12 +35,6 @@ impl HistoryRetention {
     /// The timestamp up to which the history of `store` may be garbage-collected.
     pub fn watermark(&self, store: &Store, now_ms: u64) -> Timestamp {
         let stats = store.stats();
-        // Outdated holds protect nothing: they lack new feeds, and a position below the watermark counts as lost.
-        if self.may_lack_holds.load(Ordering::Relaxed)
-            && stats.history_min_bytes <= held_limit(stats.live_max_bytes)
-        {
-            return store.state(|state| state.watermark);
-        }
         self.limited_by_holds(store, &stats, self.without_holds(store, &stats, now_ms), now_ms)
     }
 
@@ -72,11 +66,15 @@ impl HistoryRetention {
         watermark: Timestamp,
         now_ms: u64,
     ) -> Timestamp {
+        // The estimates come from samples and can be far off, so only certain sizes may override a hold.
+        let (live_bytes, history_bytes) = (stats.live_max_bytes, stats.history_min_bytes);
+        // Outdated holds protect nothing: they lack new feeds, and a position below the watermark counts as lost.
+        if self.may_lack_holds.load(Ordering::Relaxed) && history_bytes <= held_limit(live_bytes) {
+            return store.state(|state| state.watermark);
+        }
         let oldest_kept = Timestamp::from_ms(now_ms.saturating_sub(FEED_POSITION_AGE_MAX_MS));
         let watermark =
             store.oldest_feed_position().map_or(watermark, |after| watermark.min(after.max(oldest_kept)));
-        // The estimates come from samples and can be far off, so only certain sizes may override a hold.
-        let (live_bytes, history_bytes) = (stats.live_max_bytes, stats.history_min_bytes);
         let holds = self.holds.borrow();
         let undo_limit = store.state(|state| {
             // A merge is about to give this watermark to the absorbed keys too.

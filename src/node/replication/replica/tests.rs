@@ -124,6 +124,23 @@ fn replica_with_a_lost_file_or_log_is_rejected() {
     });
 }
 
+/// A merge asks for the other shard's watermark in the same way.
+#[test]
+fn watermark_stays_while_the_holds_may_be_outdated_unless_history_exceeds_its_limit() {
+    simulate(async {
+        let replica = single_replica().await;
+        let (store, wanted) = (&replica.store, Timestamp::from_ms(900_000));
+        let allowed = |history_min_bytes| {
+            let stats = nodenomad_store::StoreStats { history_min_bytes, ..store.stats() };
+            replica.retention.limited_by_holds(store, &stats, wanted, 1_000_000)
+        };
+        assert_eq!(allowed(0), wanted);
+        replica.retention.may_lack_holds.store(true, std::sync::atomic::Ordering::Relaxed);
+        assert!(allowed(0) < wanted);
+        assert_eq!(allowed(u64::MAX), wanted);
+    });
+}
+
 #[test]
 fn log_behind_the_file_continues_after_the_file() {
     simulate(async {

@@ -44,7 +44,7 @@ pub enum Hold {
     Plan,
     /// The shard is being recovered after the loss of its quorum.
     Recovery,
-    /// A data job needs the shard's history for its undo. A merged shard keeps only the history that both shards have.
+    /// An undo or a lagging feed needs the shard's history. A merged shard keeps only the history that both shards have.
     History,
     /// The shard and its neighbor are being brought to the same nodes.
     Merge,
@@ -105,7 +105,9 @@ impl Hold {
                 ("is not rebalanced, split or merged", "until a plan has moved it: nomad migrate plans")
             }
             Hold::Recovery => ("is not rebalanced, split or merged", "until its recovery has ended"),
-            Hold::History => ("is not merged", "while a job needs its history for an undo: nomad job ls"),
+            Hold::History => {
+                ("is not merged", "while an undo or a feed needs its history: nomad job ls; nomad feed ls")
+            }
             Hold::Merge => (moved, "until it has merged with its neighbor"),
             Hold::ManualMove => (moved, "because an operator has moved it"),
             Hold::Reverted => (moved, "because its migration was canceled or undone, or has failed"),

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_client::ClusterMap;
-use nodenomad_model::data::key::Key;
+use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::metadata::access::Verb::Operate;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{Integrity, MigrationBegin, ShardMerge, ShardSplit};
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, maintain_views};
-use super::kinds::ROWS;
+use super::kinds::{KINDS, ROWS};
 use super::operation::{Call, Operation, USUAL, Writes};
 use super::reply::Reply;
 
@@ -165,9 +165,12 @@ async fn balance(call: &Call<'_>) -> Reply {
             sleep(Duration::from_millis(40)).await;
         }
     };
-    let shards = || world.machine(0).node().view.current().map.shards().count();
-    let before = shards();
-    let is_split = || shards() > before;
+    let ranges = || -> Vec<KeyRange> {
+        world.machine(0).node().view.current().map.shards().map(|shard| shard.range.clone()).collect()
+    };
+    let before: Vec<Key> = ranges().into_iter().map(|range| range.start).collect();
+    let is_new = |at: &Key| !before.contains(at) && at.name().starts_with(call.prefix.as_bytes());
+    let is_split = || ranges().iter().any(|range| is_new(&range.start));
     let spread = async {
         world.until("the busy shard is split", JOB_LIMIT, || ready(is_split())).await;
         // Leadership transfers and migrations follow.
@@ -180,7 +183,16 @@ async fn balance(call: &Call<'_>) -> Reply {
         _ = join_all((0..ROWS).map(read)) => unreachable!("the requested keys do not exist"),
     }
     world.set_processor_capacity(1000.0);
-    world.until("the parts merge", 4 * JOB_LIMIT, || ready(!is_split())).await;
+    // Nothing consumes the feed, so its shards keep their history, and with it their boundaries.
+    let feed =
+        KeyRange::with_prefix(KINDS.iter().find(|kind| kind.has_feed()).unwrap().prefix.as_bytes()).unwrap();
+    let are_merged = || {
+        let held: Vec<KeyRange> =
+            ranges().into_iter().filter(|it| !it.intersection(&feed).is_empty()).collect();
+        let is_held = |at: &Key| held.iter().any(|it| it.start == *at || it.end.as_ref() == Some(at));
+        ranges().iter().all(|it| before.contains(&it.start) || is_held(&it.start))
+    };
+    world.until("the parts merge", 4 * JOB_LIMIT, || ready(are_merged())).await;
     wait_until_idle(call.cluster, |_| true).await;
     Ok(())
 }

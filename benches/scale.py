@@ -28,7 +28,7 @@ from pathlib import Path
 from control_groups import own_groups
 from core import MIB, split_at
 from launcher import ClusterError, wait_until
-from local_cluster import Cluster
+from local_cluster import Cluster, disk_bytes
 from scale_clients import ClientProcess, finish
 from scale_image import create_image, image_folder, start_from_image
 from scale_large import PARTS, large_data
@@ -156,7 +156,8 @@ def growth(bed: Testbed, control: list[Interval] | None) -> None:
     """Adds nodes to three saturated nodes with much data, and compares them with three nodes of the same age."""
     seconds = bed.options.seconds
     cluster = saturate(bed)
-    stored = cluster.metric("nodenomad_run_file_bytes")
+    # The nodes' metric counts a file twice if two shards share it after a split.
+    stored = sum(disk_bytes(folder, ".run") for folder in cluster.folder.glob("*/replicas"))
     bed.record("stored / live bytes before the growth", stored / 3 / (bed.keys.count * (KEY_BYTES + bed.options.value_bytes)))
     if not bed.options.images:
         compacted = cluster.metric("nodenomad_compaction_written_bytes_total")

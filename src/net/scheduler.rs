@@ -273,6 +273,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn copies_share_a_third_of_a_busy_node() {
         let scheduler = busy_node().await;
+        scheduler.set_debt(WorkClass::Copy, 1.0);
         let (lane, start) = (scheduler.lane(EXEC, WorkClass::Copy), Instant::now());
         let in_steps = async {
             for _ in 0..200 {

@@ -5,16 +5,24 @@
 //! use up a CPU quota, the kernel would stop the whole node for the rest of each period, and the slowed requests would
 //! seem to need less time.
 //!
-//! For example, a copy gets a third of a node whose requests could use all of it, and 0.8 of a node whose requests use
+//! Copies take their time from flushes and compactions before they take it from the requests. Those can wait until a
+//! copy has relieved the node, and their shares rise with their debt if they cannot.
+//!
+//! For example, a drain gets a sixth of a node whose requests could use all of it, and 0.8 of a node whose requests use
 //! a tenth. `net::scheduler` enforces the result.
 
 use std::time::Duration;
 
-const COPY_SHARE: f64 = 1.0 / 3.0;
+use super::placement::{Reason, is_copying};
+use crate::metadata::map::ShardMap;
+
 const MAINTENANCE_SHARE: f64 = 0.1;
 /// The shares without debt.
+const COPY_SHARE_MIN: f64 = 1.0 / 6.0;
 const FLUSH_SHARE_MIN: f64 = 0.125;
 const COMPACTION_SHARE_MIN: f64 = 0.05;
+/// What flushes and compactions each keep beside a copy.
+const DEFERRED_SHARE_MIN: f64 = 0.05;
 /// With fewer runs left before writes are throttled, compactions have a debt however small their backlog is.
 const LAST_RUNS: f64 = 4.0;
 /// Only deep stacks throttle writes, so a backlog alone, such as garbage, gets at most about a sixth of the capacity.
@@ -93,10 +101,17 @@ impl WorkClass {
         match self {
             WorkClass::Flush => following_debt(FLUSH_SHARE_MIN),
             WorkClass::Compaction => following_debt(COMPACTION_SHARE_MIN),
-            WorkClass::Copy => COPY_SHARE,
+            WorkClass::Copy => COPY_SHARE_MIN * (1.0 + debt.clamp(0.0, 1.0)),
             WorkClass::Maintenance => MAINTENANCE_SHARE,
         }
     }
+}
+
+/// The debt of copies. Requests wait for a rebalancing, which gives them more nodes, so its copies get twice the share.
+/// Any other copy only takes time from them.
+pub fn copy_debt(map: &ShardMap) -> f64 {
+    let reason = Reason::Rebalance.to_string();
+    if map.jobs().any(|job| is_copying(job) && job.reason == reason) { 1.0 } else { 0.0 }
 }
 
 /// The debt of flushes. They start at half of the memory budget, and writes are throttled beyond the budget.
@@ -120,7 +135,11 @@ pub fn allowance(class: WorkClass, debt: f64, usage: &CpuUsage, by_class: &[f64;
     let left = (usage.capacity - requests - background).max(0.0);
     let unused = if requests < usage.capacity * QUIET_SHARE { left } else { usage.unused.min(left) };
     let idle = by_class[class as usize] + unused - requests;
-    let guaranteed = class.share(debt) * usage.capacity;
+    let mut guaranteed = class.share(debt) * usage.capacity;
+    if matches!(class, WorkClass::Flush | WorkClass::Compaction) {
+        let copies = by_class[WorkClass::Copy as usize];
+        guaranteed = (guaranteed - copies).max(DEFERRED_SHARE_MIN * usage.capacity);
+    }
     Allowance {
         processors: guaranteed.max(idle),
         // If other processes leave nothing unused, a thread of low priority would not get the guaranteed share.
@@ -175,15 +194,15 @@ mod tests {
     #[test]
     fn requests_keep_what_the_shares_leave() {
         use WorkClass::{Compaction, Copy, Maintenance};
-        assert_eq!(steady_shares(1.0, &[Copy]), (0.67, [0.0, 0.0, 0.33, 0.0]));
-        assert_eq!(steady_shares(1.0, &[Compaction, Copy, Maintenance]), (0.52, [0.0, 0.05, 0.33, 0.1]));
+        assert_eq!(steady_shares(1.0, &[Copy]), (0.83, [0.0, 0.0, 0.17, 0.0]));
+        assert_eq!(steady_shares(1.0, &[Compaction, Copy, Maintenance]), (0.68, [0.0, 0.05, 0.17, 0.1]));
     }
 
     #[test]
     fn any_class_uses_idle_time_but_leaves_headroom() {
         assert_eq!(steady_shares(0.0, &[WorkClass::Maintenance]), (0.0, [0.0, 0.0, 0.0, 1.0]));
         assert_eq!(steady_shares(0.1, &[WorkClass::Copy]), (0.1, [0.0, 0.0, 0.8, 0.0]));
-        assert_eq!(steady_shares(0.5, &[WorkClass::Copy]), (0.5, [0.0, 0.0, 0.33, 0.0]));
+        assert_eq!(steady_shares(0.5, &[WorkClass::Copy]), (0.5, [0.0, 0.0, 0.17, 0.0]));
     }
 
     #[test]
@@ -196,6 +215,20 @@ mod tests {
         assert_eq!(with(0.0, 0.0), (2.0, false));
         assert_eq!(with(0.5, 0.0), (0.2, false));
         assert_eq!(with(0.5, 1.5), (1.0, true));
+    }
+
+    #[test]
+    fn copies_take_their_time_from_flushes_and_compactions_first() {
+        let usage = CpuUsage { capacity: 1.0, is_quota: true, used: 1.0, unused: 0.0 };
+        let percents = |class, debt| {
+            let beside = |copy| allowance(class, debt, &usage, &[0.0, 0.0, copy, 0.0]).processors;
+            [0.0, 0.05, WorkClass::Copy.share(1.0)].map(|copy| (beside(copy) * 100.0).round())
+        };
+        assert_eq!(percents(WorkClass::Compaction, BACKLOG_DEBT_MAX), [17.0, 12.0, 5.0]);
+        assert_eq!(percents(WorkClass::Flush, 0.3), [20.0, 15.0, 5.0]);
+        for class in [WorkClass::Flush, WorkClass::Compaction] {
+            assert_eq!(percents(class, 1.0), [100.0, 95.0, 67.0], "writes wait for this work");
+        }
     }
 
     #[test]

@@ -29,7 +29,9 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::metadata::backup::Holds;
 use nodenomad_model::metadata::config::Settings;
 use nodenomad_model::metadata::map::{Role, ShardMap};
+use nodenomad_model::schedule::background::copy_debt;
 use nodenomad_model::wire::JobPhase;
+use nodenomad_net::scheduler::WorkClass;
 use nodenomad_replication::replica::ReplicaError;
 use nodenomad_replication::shards::Shards;
 use tokio::sync::watch;
@@ -93,11 +95,12 @@ pub async fn watch_own_removal(view: ClusterView, own: NodeId, handshake: NodeHa
     }
 }
 
-/// Opens and removes replicas to match the shard map, and retries after failures.
+/// Opens and removes replicas to match the shard map, and retries after failures. Also sets the share of their copies.
 pub async fn follow_placement(view: ClusterView, shards: Shards, own: NodeId) {
     let mut changes = view.watch();
     loop {
         let cluster = changes.borrow_and_update().clone();
+        shards.parts().store.scheduler.set_debt(WorkClass::Copy, copy_debt(&cluster.map));
         let retry_at = match reconcile_replicas(&cluster.map, &shards, own).await {
             true => None,
             false => Some(Instant::now() + RETRY_DELAY),

@@ -3,8 +3,7 @@
 //! The store decides which compaction is due. This module orders the stores: urgent compactions first, and among
 //! those the deepest stack. The backlog sets the share of CPU time that compactions get
 //! ([`nodenomad_model::schedule::background`]). The depth of the deepest stack goes to the node's [`MemoryBudget`], which
-//! applies backpressure. A replica that a job is removing is compacted only to avoid that backpressure. While the node
-//! copies replicas, only the depth raises the share, so that copies take their time from the backlog before the requests.
+//! applies backpressure. A replica that a job is removing is compacted only to avoid that backpressure.
 //!
 //! A compaction reserves disk space for its output ([`crate::space::disk_space`]). On a full disk, each partition with any
 //! garbage is compacted.
@@ -66,8 +65,6 @@ struct Schedule {
     shards: BTreeMap<ShardId, ShardActivity>,
     /// The shards with a due compaction, the most pressing one last. A [`DueCompaction`] would pin its files.
     queue: BTreeMap<Priority, Arc<Replica>>,
-    /// The CPU time of copies, and when it last rose.
-    copied: (Duration, Option<Instant>),
 }
 
 #[derive(Clone, Copy)]
@@ -127,8 +124,7 @@ impl Compactor {
 
     /// Rebuilds the queue, and publishes the debt and the depth of the deepest stack.
     fn scan(&self, schedule: &mut Schedule) {
-        let before = std::mem::take(&mut schedule.shards);
-        schedule.queue.clear();
+        let before = std::mem::take(schedule).shards;
         let now = Instant::now();
         let (mut depth, mut backlog_bytes) = (0, 0);
         for replica in self.shards.all().iter() {
@@ -162,8 +158,6 @@ impl Compactor {
         let free_runs =
             STACK_THROTTLE_RUNS.saturating_sub(depth.max(self.runs.layout.policy.runs_max as u64));
         let runs_left = if self.disk_space.check().is_err() { 0 } else { free_runs };
-        let is_copying = schedule.is_copying(self.scheduler.charged(WorkClass::Copy), now);
-        let backlog_bytes = if is_copying { 0 } else { backlog_bytes };
         let debt = compaction_debt(backlog_bytes, runs_left, self.memory.limit_bytes());
         self.scheduler.set_debt(WorkClass::Compaction, debt);
     }
@@ -264,33 +258,8 @@ impl Compactor {
     }
 }
 
-impl Schedule {
-    /// Whether the CPU time of copies, which is now `charged`, has risen within the last [`POLL_INTERVAL`].
-    fn is_copying(&mut self, charged: Duration, now: Instant) -> bool {
-        if charged > self.copied.0 {
-            self.copied = (charged, Some(now));
-        }
-        self.copied.1.is_some_and(|at| now - at < POLL_INTERVAL)
-    }
-}
-
 impl ShardActivity {
     fn is_idle(&self) -> bool {
         self.written_at.elapsed() >= IDLE_AFTER
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backlog_waits_only_while_copies_use_cpu_time() {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
-        let scans = [(0, 0), (1, 10), (2, 10), (5, 20), (9, 20), (10, 20)];
-        let waits = scans.map(|(at_s, charged_ms)| {
-            schedule.is_copying(Duration::from_millis(charged_ms), start + Duration::from_secs(at_s))
-        });
-        assert_eq!(waits, [false, true, true, true, true, false]);
     }
 }

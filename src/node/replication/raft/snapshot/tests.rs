@@ -279,11 +279,11 @@ fn rejection_reveals_a_damaged_file_of_the_sender() {
 fn transfer_waits_for_the_copy_class_of_each_node() {
     for busy in 0..2 {
         simulate(async {
-            let usage = CpuUsage { capacity: 0.003, is_quota: true, used: 0.003, unused: 0.0 };
+            let usage = CpuUsage { capacity: 0.006, is_quota: true, used: 0.006, unused: 0.0 };
             let mut schedulers: [Arc<Scheduler>; 2] = Default::default();
             schedulers[busy] = Scheduler::new(Box::new(move |_| usage));
             let pair = Pair::with_schedulers(schedulers.clone()).await;
-            // The cost of a connection. At a third of the node's capacity, it takes two seconds.
+            // The cost of a connection. At a sixth of the node's capacity, it takes two seconds.
             schedulers[busy].lane(EXEC, WorkClass::Copy).charge(Duration::from_millis(2));
             sleep(Duration::from_secs(1)).await;
             let begin = Instant::now();

@@ -81,19 +81,16 @@ impl Search {
         steps
     }
 
-    /// Returns the layout that results from moves without prior transfers, if they give a new node its first large
-    /// replica. A transfer among the old nodes would make the wrong replica leave, and cost a second copy.
+    /// Returns the layout that results from moves without prior transfers, as long as a growth needs large copies. A
+    /// transfer among the old nodes would make the wrong replica leave, or queue its copy on a node that is still sending.
     pub fn fill<'a>(self, start: &Layout<'a>) -> Option<Layout<'a>> {
         if !start.inputs.facts.is_growing {
             return None;
         }
         let (mut filled, mut steps) = (start.clone(), 0);
         while self.pass(&mut filled, Resource::Work, true, &mut steps) {}
-        let is_idle =
-            |at: usize| start.sites[at].pieces.iter().all(|it| start.pieces[*it].work.of_leader() == 0.0);
-        let fills = |piece: &Piece<'_>| {
-            piece.is_large() && piece.first_move.is_some_and(|it| !it.is_dependent && is_idle(it.to))
-        };
+        let fills =
+            |piece: &Piece<'_>| piece.is_large() && piece.first_move.is_some_and(|it| !it.is_dependent);
         filled.pieces.iter().any(fills).then_some(filled)
     }
 

@@ -70,9 +70,41 @@ fn saturated_nodes_grow_at_once_with_few_bytes() {
 }
 
 #[test]
+fn node_with_two_small_shards_sends_them_without_a_pause() {
+    let mut model = saturated(1);
+    for (shard, percent) in [(1, 19), (2, 38), (3, 69)] {
+        model.split(ShardId(shard), KEYS * percent / 100);
+    }
+    model
+        .leaders
+        .extend([(1, 3), (2, 3), (3, 1), (4, 2)].map(|(shard, node)| (ShardId(shard), NodeId(node))));
+    let growth = grow(&mut model, 6, 0);
+    let end_ms = model.migrations.iter().map(|it| it.period_ms.end).max().unwrap();
+    let sending_ms = DATA_BYTES * 38 / 100 / MIB * model.copy_ms_per_mib;
+    assert!(end_ms - model.migrations[0].period_ms.start <= sending_ms + 3_000, "{:?}", model.migrations);
+    assert!(growth.copied_bytes <= DATA_BYTES && growth.efficiency > 0.85, "{growth:?}");
+}
+
+#[test]
+fn copies_have_a_debt_while_they_relieve_nodes_but_not_during_a_drain() {
+    let mut model = saturated(3);
+    model.converge();
+    (4..=6).for_each(|node| model.cluster.join(node, "z0"));
+    let debt = |model: &mut Model| {
+        (0..3).for_each(|_| _ = model.tick(1000));
+        assert!(!model.jobs.is_empty());
+        crate::schedule::background::copy_debt(&model.map())
+    };
+    assert_eq!(debt(&mut model), 1.0);
+    model.converge();
+    model.cluster.set_state(4, NodeState::Draining);
+    assert_eq!(debt(&mut model), 0.0);
+}
+
+#[test]
 fn nodes_that_join_one_by_one_cause_no_needless_copy() {
-    for nodes in [6, 12] {
-        let growth = grow(&mut saturated(3), nodes, 4);
+    for (nodes, interval_s) in [(6, 2), (6, 4), (12, 2), (12, 4)] {
+        let growth = grow(&mut saturated(3), nodes, interval_s);
         assert!(growth.efficiency > 0.85, "{growth:?}");
     }
 }

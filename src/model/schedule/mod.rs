@@ -12,7 +12,6 @@
 //! | which nodes can join or leave | [`formation`] and [`membership`] |
 //! | the CPU time of a node's background work | [`background`] |
 
-pub mod background;
 pub mod silence;
 pub mod ring;
 pub mod assign;
@@ -31,3 +30,4 @@ pub mod formation;
 pub mod forecast;
 pub mod balance;
 pub mod planner;
+pub mod background;

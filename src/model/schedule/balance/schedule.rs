@@ -24,11 +24,10 @@ const LINGER_MS: u64 = 15_000;
 const PHASE_MAX_MS: u64 = 180_000;
 /// A shard stays active for this long after its load has ended.
 const ACTIVE_MS: u64 = 60_000;
-/// For this long after a join, the large shards of an overloaded cluster move without a delay. A new node takes one at a
-/// time, so the nodes that join next still get theirs.
+/// The large shards of an overloaded cluster wait only this long after the last join.
+const JOIN_DELAY_MS: u64 = 2_000;
+/// That shortcut ends this long after the join.
 const PROMPT_MS: u64 = 15_000;
-/// Their splits still wait this long, because the parts depend on the final number of nodes.
-const PROMPT_SPLIT_DELAY_MS: u64 = 2_000;
 /// Large copies keep their direction until none has started for this long.
 const DIRECTION_MS: u64 = 300_000;
 
@@ -119,7 +118,7 @@ impl Schedule {
         let has_begun =
             self.phase != Phase::Steady || plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS);
         let is_prompt = facts.is_growing
-            && now_ms - self.members_since_ms <= PROMPT_MS
+            && (JOIN_DELAY_MS..=PROMPT_MS).contains(&(now_ms - self.members_since_ms))
             && map.members().all(|node| facts.nodes.contains_key(&node.id));
         let is_due = |step: &&Step| {
             let is_prompt = is_prompt && liveness.is_large(step.shard);
@@ -127,16 +126,14 @@ impl Schedule {
             match (step.goal, &step.action) {
                 (Goal::Size, _) => has_begun,
                 (Goal::Relief, Action::Move(..)) if is_prompt => true,
+                (Goal::Relief, Action::Split(_)) if is_prompt && self.phase == Phase::Steady => true,
                 (Goal::Load, Action::Move(..)) => lasted_ms(step) >= CALM_DELAY_MS + copy_ms,
                 (_, Action::Move(..)) => {
                     let lasted_ms = lasted_ms(step);
                     has_begun && lasted_ms >= MOVE_DELAY_MS && lasted_ms.max(overload_ms) >= copy_ms
                 }
                 // A split is hard to undo, and the reports misstate the shares of the shards just after a transfer.
-                (_, Action::Split(_)) => {
-                    let delay_ms = if is_prompt { PROMPT_SPLIT_DELAY_MS } else { START_DELAY_MS };
-                    self.split_since_ms.is_some_and(|since_ms| now_ms - since_ms >= delay_ms)
-                }
+                (_, Action::Split(_)) => self.split_since_ms.is_some_and(|it| now_ms - it >= START_DELAY_MS),
                 _ => has_begun,
             }
         };

@@ -12,7 +12,7 @@
 //! | 4 | the moves and leaders of small, idle shards by count; leaders by region | [`balance::rebalance_by_count`], [`super::workload`] |
 //!
 //! For example, when three nodes join three saturated ones, each old node sends the shard that it leads to one new node,
-//! as soon as that node has reported. A shard that no single node could lead is split first.
+//! two seconds after the last join. A shard that no single node could lead is split first.
 //!
 //! The planner does not decide the splits at the boundaries of classes, or the tier of a shard.
 //!

@@ -183,7 +183,7 @@ fn large_shards_move_at_once_when_nodes_join_after_a_long_overload() {
     model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes = 4096 * MIB);
     assert!((0..60).all(|_| model.round() == (0, 0)));
     (4..=6).for_each(|n| model.cluster.join(n, "z0"));
-    assert_eq!([(); 2].map(|()| model.round().1), [3, 0]);
+    assert_eq!([(); 2].map(|()| model.round().1), [0, 3]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use nodenomad_model::clock::cluster_time::PendingStep;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::metadata::class::Classes;
+use nodenomad_model::reports::client_table::Usage;
 use nodenomad_model::requests::admission::CallerId;
 use nodenomad_model::wire::Identity;
 use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, RequestContext, request};
@@ -85,6 +86,10 @@ pub trait Authorizer: Send + Sync + 'static {
     fn caller_id(&self) -> CallerId {
         CallerId::default()
     }
+
+    /// Receives the work of every attempt that reads or writes keys for the caller.
+    #[doc(hidden)]
+    fn record(&self, _usage: Usage<'_>) {}
 }
 
 /// How a node's client acts for one caller of a gateway.

@@ -29,7 +29,7 @@ pub enum Role {
         /// access. In a prefix, \\ is a backslash, and \xNN is any byte
         #[arg(required_unless_present = "rate_limit", value_name = "RULE")]
         rules: Vec<OsString>,
-        /// Limit each user with this role to N REST and gRPC requests per second at each node. If several of a
+        /// Limit each user with this role to N requests per second at each node. If several of a
         /// user's roles have a limit, the highest applies
         #[arg(long, value_name = "N", value_parser = parse_rate_limit)]
         rate_limit: Option<u32>,

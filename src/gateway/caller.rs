@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,14 +13,18 @@ use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Database, Key, KeyRange};
 use nodenomad_model::jobs::bulk::Catalog;
 use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::metadata::access::rate_limit::RateRefusal;
+use nodenomad_model::reports::client_table::{ClientId, Protocol, Usage};
 use nodenomad_model::requests::admission::{CallerId, TrafficClass, address_id, user_id};
 use nodenomad_model::requests::glob;
+use nodenomad_model::schedule::balance::work;
 use nodenomad_model::shard::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::wire::{Operation, Owner, Transaction};
 use nodenomad_net::wire::{
     AcceptRequest, AcceptResult, AvailableWrite, Failure, FailureCode, ListenersReply, OnBehalfOf,
     OutboxRequest, outbox_request, request,
 };
+use nodenomad_node::counters::client_activity::{ConnectionFilter, InProgress};
 use nodenomad_node::features::audit::AuditOutcome;
 use nodenomad_node::meta::token_use::TokenHold;
 use nodenomad_node::serve::{GatewayCaller, NodeRequestHandler, ReadPurpose, RequiredPermission};
@@ -40,6 +44,7 @@ pub struct Caller(Arc<CallerState>);
 struct CallerState {
     requests: Arc<NodeRequestHandler>,
     identity: GatewayCaller,
+    protocol: Arc<LatestProtocol>,
     for_caller: Client,
     for_update: Client,
     _token: Option<TokenHold>,
@@ -49,7 +54,31 @@ struct CallerState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Denied;
 
-struct NodeAuthorizer(Arc<NodeRequestHandler>, GatewayCaller, ReadPurpose);
+/// The protocol of a caller's latest request. The HTTP port authenticates a connection before it knows the protocol.
+struct LatestProtocol(AtomicU8);
+
+impl LatestProtocol {
+    fn get(&self) -> Protocol {
+        Protocol::ALL[usize::from(self.0.load(Ordering::Relaxed))]
+    }
+}
+
+/// Counts a caller's requests as in progress, and as ended when it is dropped.
+pub struct CountedRequest {
+    caller: Caller,
+    protocol: Protocol,
+    work: f64,
+    progress: InProgress,
+}
+
+impl Drop for CountedRequest {
+    fn drop(&mut self) {
+        let (state, usage) = (&self.caller.0, Usage { work: self.work, ..Usage::default() });
+        state.requests.clients.record(state.identity.client_id(self.protocol), usage, Some(&self.progress));
+    }
+}
+
+struct NodeAuthorizer(Arc<NodeRequestHandler>, GatewayCaller, ReadPurpose, Arc<LatestProtocol>);
 
 impl Authorizer for NodeAuthorizer {
     fn authorize(&self, request: &request::Body) -> Result<(), Failure> {
@@ -68,6 +97,10 @@ impl Authorizer for NodeAuthorizer {
         let user = user_id(self.1.name().unwrap_or_default());
         CallerId { class: TrafficClass::Client, user, connection: address_id(self.1.address) }
     }
+
+    fn record(&self, usage: Usage<'_>) {
+        self.0.clients.record(self.1.client_id(self.3.get()), usage, None);
+    }
 }
 
 impl Caller {
@@ -76,8 +109,15 @@ impl Caller {
         node_client: &Client,
         identity: GatewayCaller,
     ) -> Caller {
+        // A caller that makes no request here stands for a Redis client whose commands another node has forwarded.
+        let protocol = Arc::new(LatestProtocol(AtomicU8::new(Protocol::Redis as u8)));
         let [for_caller, for_update] = [ReadPurpose::ForCaller, ReadPurpose::ForUpdate].map(|reads| {
-            let authorizer = Box::new(NodeAuthorizer(Arc::clone(requests), identity.clone(), reads));
+            let authorizer = Box::new(NodeAuthorizer(
+                Arc::clone(requests),
+                identity.clone(),
+                reads,
+                Arc::clone(&protocol),
+            ));
             node_client.delegate(Delegation {
                 authorizer,
                 timeout: OPERATION_TIMEOUT,
@@ -86,7 +126,7 @@ impl Caller {
         });
         let token = identity.credential_id().and_then(|id| requests.reports.tokens().hold(id));
         let requests = Arc::clone(requests);
-        Caller(Arc::new(CallerState { requests, identity, for_caller, for_update, _token: token }))
+        Caller(Arc::new(CallerState { requests, identity, protocol, for_caller, for_update, _token: token }))
     }
 
     /// The user's name, or `None` before authentication.
@@ -280,9 +320,30 @@ impl Caller {
         self.name().map(|name| access.prefixes(name, verb)).unwrap_or_default()
     }
 
-    /// How many requests per second the caller's roles allow, if they set a limit.
-    pub fn rate_limit(&self) -> Option<u32> {
-        self.0.requests.rate_limit(&self.0.identity)
+    /// Admits `count` requests within the rate limit of the caller's user.
+    pub fn check_rate(&self, protocol: Protocol, count: u32) -> Result<(), RateRefusal> {
+        self.0.requests.check_rate(self.0.identity.client_id(protocol), count)
+    }
+
+    /// Counts requests that start together. A watch is meant to wait, so it has no latency.
+    pub fn begin(&self, protocol: Protocol, count: u32, is_watch: bool) -> CountedRequest {
+        self.0.protocol.0.store(protocol as u8, Ordering::Relaxed);
+        let progress = self.0.requests.clients.begin(self.client_id(), count, is_watch);
+        CountedRequest { caller: self.clone(), protocol, work: work::of_gateway(count.into()), progress }
+    }
+
+    /// Counts a stream of changes, which outlasts the request that opens it.
+    pub(super) fn begin_stream(&self) -> InProgress {
+        self.0.requests.clients.begin(self.client_id(), 1, true)
+    }
+
+    /// Whether an operator wants to close the caller's connection.
+    pub fn is_selected_by(&self, filter: &ConnectionFilter) -> bool {
+        filter.selects(self.client_id(), self.address().port())
+    }
+
+    fn client_id(&self) -> ClientId<'_> {
+        self.0.identity.client_id(self.0.protocol.get())
     }
 
     pub(super) fn identity(&self) -> &GatewayCaller {

@@ -63,7 +63,7 @@ pub mod changes;
 pub mod ticket;
 mod host;
 
-pub use caller::{Caller, Denied, OPERATION_TIMEOUT};
+pub use caller::{Caller, CountedRequest, Denied, OPERATION_TIMEOUT};
 pub use host::{FRAME_TIMEOUT, Host, MetadataChanges, TlsRefusal};
 pub use message_stream::{ChannelNames, MessageStream, PubSubError};
 pub use shared_writes::SharedWrites;

@@ -85,6 +85,8 @@ pub enum Reason {
     FeedMoved,
     /// The sum of an addition would be outside its bounds.
     BoundExceeded,
+    /// The user has reached a rate limit, which the message names.
+    RateLimited,
 }
 
 impl Reason {
@@ -106,6 +108,7 @@ impl Reason {
             Reason::QueryOverflow => "query_overflow",
             Reason::Accepted { .. } => "accepted",
             Reason::Overloaded => "overloaded",
+            Reason::RateLimited => "rate_limited",
             Reason::OlderRelease => "older_release",
             Reason::CertificateRevoked => "certificate_revoked",
             Reason::NeedsTransaction => "needs_transaction",
@@ -185,6 +188,8 @@ pub const ACCEPTED: [&str; 2] = [
 ];
 /// Takes the limit of admission control that the request has met.
 pub const OVERLOADED: &str = "the node is overloaded: {}";
+/// Takes the user, the rate and the origin of the limit.
+pub const RATE_LIMITED: &str = "the rate limit of {} is {}/s at each node, set by {}";
 /// Rejects an unknown kind of request. Protobuf drops the unknown field, so the request appears empty.
 pub const UNKNOWN_REQUEST: &str = "an empty request";
 /// Refuses a connection whose certificate is valid.
@@ -210,7 +215,7 @@ pub const REMOVED: &str = "{} was removed from the cluster";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
-const TEMPLATES: [(&str, Reason); 22] = [
+const TEMPLATES: [(&str, Reason); 23] = [
     (TIME_AHEAD, Reason::TimeAhead),
     (NO_QUORUM, Reason::NoQuorum),
     (STALE_CLAIM, Reason::SchemaChanged),
@@ -228,6 +233,7 @@ const TEMPLATES: [(&str, Reason); 22] = [
     (ACCEPTED[0], Reason::Accepted { copies: 1 }),
     (ACCEPTED[1], Reason::Accepted { copies: 2 }),
     (OVERLOADED, Reason::Overloaded),
+    (RATE_LIMITED, Reason::RateLimited),
     (UNKNOWN_REQUEST, Reason::OlderRelease),
     (UNKNOWN_KEY, Reason::CertificateRevoked),
     (NEEDS_TRANSACTION, Reason::NeedsTransaction),
@@ -248,6 +254,11 @@ pub fn fits(template: &str, message: &str) -> bool {
     let mut parts = leading.split("{}");
     let rest = parts.next().and_then(|first| message.strip_prefix(first)?.strip_suffix(last));
     rest.and_then(|rest| parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))).is_some()
+}
+
+/// Whether a message names a missing permission. A node reports its refusals for safety with the same failure code.
+pub fn is_denial(message: &str) -> bool {
+    ["", "{} may not {}", "{} lacks the permission{}"].iter().any(|template| fits(template, message))
 }
 
 /// Returns the reason that a message carries.
@@ -402,6 +413,11 @@ mod tests {
             ),
             (fill(OVERLOADED, &[&"why"]), "the node is overloaded: why", "overloaded"),
             (fill(NO_QUORUM, &[&"why"]), "the node cannot serve these keys, because it why", "no_quorum"),
+            (
+                fill(RATE_LIMITED, &[&"ann", &5, &"the role a"]),
+                "the rate limit of ann is 5/s at each node, set by the role a",
+                "rate_limited",
+            ),
             (UNKNOWN_REQUEST.into(), "an empty request", "older_release"),
             (
                 UNKNOWN_KEY.into(),

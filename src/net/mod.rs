@@ -102,6 +102,7 @@ pub mod rpc;
 pub mod peers;
 pub mod wire;
 mod request_context;
+pub mod request_work;
 pub mod kind;
 pub mod relay;
 pub mod fair_semaphore;

@@ -26,6 +26,7 @@ use nodenomad_net::future::boxed;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
 use nodenomad_net::relay::CallPath;
+use nodenomad_net::request_work::Demand;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{CallError, Caller};
 use nodenomad_net::transport::{Address, Transport};
@@ -413,8 +414,14 @@ impl Cluster {
         }
         let left = end.saturating_duration_since(sent_at);
         let end = progress.and_then(|progress| progress.deadline).unwrap_or(end);
+        let demand = self.delegation.as_ref().and_then(|_| Demand::of(&body, &[], body.encoded_len()));
         let sent = pin!(self.send_now(node, body, end.saturating_duration_since(sent_at), end, progress));
         let response = self.unless_cut_off(node, sent).await;
+        if let Some((delegation, demand)) = self.delegation.as_deref().zip(demand) {
+            delegation
+                .authorizer
+                .record(demand.usage(response.as_ref().ok().and_then(|it| it.body.as_ref())));
+        }
         let was_late = left < full_attempt / 2;
         match (flow, &response) {
             (Some(flow), Ok(_)) => self.congestion.record_success(flow),

@@ -30,6 +30,7 @@ use nodenomad_model::metadata::access::Verb;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::KnownKeys;
 use nodenomad_net::wire::FailureCode;
+use nodenomad_node::counters::client_activity::InProgress;
 use nodenomad_node::serve::ReadPurpose;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -87,6 +88,7 @@ pub struct ChangeStream {
     caller: Caller,
     access_changes: watch::Receiver<Arc<KnownKeys>>,
     next_progress_at: Instant,
+    _counted: InProgress,
 }
 
 impl ChangeHub {
@@ -124,6 +126,7 @@ impl ChangeHub {
             caller: caller.clone(),
             access_changes,
             next_progress_at: Instant::now(),
+            _counted: caller.begin_stream(),
         };
         // A start before the retained history fails now, while the protocol can still refuse the request.
         if start < now {

@@ -35,6 +35,7 @@ use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPer
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::{Class, EntryNode, Refusal, source_network};
 use nodenomad_net::wire::{CommitRequest, Failure, request};
+use nodenomad_node::counters::client_activity::{CloserGuard, ConnectionFilter};
 use nodenomad_node::counters::http_metrics::HttpMetrics;
 use nodenomad_node::counters::redis_metrics::RedisMetrics;
 use nodenomad_node::features::audit::AuditCaller;
@@ -222,6 +223,14 @@ impl Host {
     /// Binds a listener. Its connections count against the limits of all gateways.
     pub async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
         Listener::bind_sharing(address, Arc::clone(&self.0.connections)).await
+    }
+
+    /// Registers a function that closes the connections that an operator selects, and returns their number.
+    pub fn on_disconnect(
+        &self,
+        close: impl Fn(&ConnectionFilter) -> u32 + Send + Sync + 'static,
+    ) -> CloserGuard {
+        self.0.node.requests.clients.on_disconnect(close)
     }
 
     pub fn http_counts(&self) -> &HttpMetrics {

@@ -38,13 +38,21 @@ pub struct Peer {
     /// The hash of the latest valid `Authorization` header, and its caller. Hashes are compared in constant time, which
     /// matters because the users of a proxy share its connections.
     last_token: Mutex<Option<(blake3::Hash, Caller)>>,
+    /// The caller of the latest request, by which an operator selects the connection.
+    pub last_caller: Mutex<Option<Caller>>,
     /// The Unix user of a local client, once a request has needed it.
     uid: OnceLock<Option<u32>>,
 }
 
 impl Peer {
     pub fn new(transport: Transport, certificate: Option<Result<Caller, &'static str>>) -> Peer {
-        Peer { transport, certificate, last_token: Mutex::new(None), uid: OnceLock::new() }
+        Peer {
+            transport,
+            certificate,
+            last_token: Mutex::new(None),
+            last_caller: Mutex::new(None),
+            uid: OnceLock::new(),
+        }
     }
 
     fn uid(&self) -> Option<u32> {

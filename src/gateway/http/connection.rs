@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, Response};
-use futures_util::future::BoxFuture;
+use futures_util::future::{AbortHandle, Abortable, BoxFuture};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -88,10 +88,19 @@ pub(super) async fn serve(gateway: Arc<Gateway>, stream: TcpStream, _permit: Con
     if let Some((stream, peer, is_http2)) = Box::pin(negotiate(&gateway, stream)).await {
         let uploads = is_http2.then(|| Arc::new(UploadQueue::new(Arc::clone(&gateway.waiting_uploads))));
         let connection = Connection { gateway, peer: Arc::new(peer), activity: Arc::default(), uploads };
-        match is_http2 {
-            true => Box::pin(connection.serve_http2(stream)).await,
-            false => Box::pin(connection.serve_http1(stream)).await,
-        }
+        let (peer, (abort, aborted)) = (Arc::clone(&connection.peer), AbortHandle::new_pair());
+        let _closer = connection.gateway.host.on_disconnect(move |filter| {
+            let is_selected = peer.last_caller.lock().as_ref().is_some_and(|it| it.is_selected_by(filter));
+            if is_selected {
+                abort.abort();
+            }
+            is_selected.into()
+        });
+        let served: BoxFuture<'static, ()> = match is_http2 {
+            true => Box::pin(connection.serve_http2(stream)),
+            false => Box::pin(connection.serve_http1(stream)),
+        };
+        let _ = Abortable::new(served, aborted).await;
     }
     open.dec();
 }

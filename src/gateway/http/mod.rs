@@ -7,7 +7,7 @@
 //! | [`connection`] | detects TLS and the HTTP version, and closes slow and idle connections |
 //! | `origin` | finds the client behind a proxy, and refuses plaintext, foreign hosts and foreign origins |
 //! | `authenticate` | identifies the caller by token, certificate, cookie or guest user |
-//! | `admission` | applies the `rate_limit` of the caller's roles, and bounds the open requests |
+//! | `admission` | applies the rate limit of the caller's user, and bounds the open requests |
 //! | `preconditions` | refuses a precondition, `Content-Range` or `Idempotency-Key` that the route does not declare |
 //! | `routes` | runs the endpoint: [`rest`], `grpc`, `multiplex`, `console`, or one of `nodenomad-operator` |
 //! | `respond` | renders an error, adds the common headers and compresses |
@@ -29,7 +29,6 @@ pub mod options;
 mod origin;
 mod cookie;
 mod authenticate;
-mod rate_limit;
 mod admission;
 pub mod sending;
 pub mod respond;

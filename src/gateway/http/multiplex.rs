@@ -31,6 +31,7 @@ use nodenomad_api::grpc::serve_guarded;
 use nodenomad_api::proto::single_result::Result as Outcome;
 use nodenomad_api::proto::{self, single_call};
 use nodenomad_api::{Call, Code, Problem};
+use nodenomad_model::reports::client_table::Protocol;
 
 /// The maximum number of calls in one request.
 pub const MULTIPLEXED_CALLS_MAX: usize = 256;
@@ -72,7 +73,7 @@ fn start(admission: &Admission, shared: &Call, calls: Vec<proto::SingleCall>) ->
             ms => shared.timeout().min(Duration::from_millis(ms.into())),
         };
         // The admission of the request itself counts for its first call.
-        match (index > 0).then(|| admission.admit(Some(shared.caller()))).transpose() {
+        match (index > 0).then(|| admission.admit(Some(shared.caller()), Protocol::Grpc)).transpose() {
             Ok(permit) => {
                 let resources = Resources { call: shared.part(timeout), _permit: permit };
                 running.push(run(index, single.request, resources));
@@ -100,6 +101,7 @@ fn start(admission: &Admission, shared: &Call, calls: Vec<proto::SingleCall>) ->
 async fn run(index: u32, request: Option<single_call::Request>, resources: Resources) -> Ended {
     use single_call::Request as Kind;
     let call = resources.call.clone();
+    let _counted = (index > 0).then(|| call.caller().begin(Protocol::Grpc, 1, false));
     let result = match request {
         Some(Kind::Get(get)) => grpc::get(call, get).await.map(Outcome::Get),
         Some(Kind::Put(put)) => grpc::put(call, put).await.map(Outcome::Put),

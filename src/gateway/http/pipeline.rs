@@ -28,6 +28,7 @@ use nodenomad_api::{Call, Code, Problem};
 use nodenomad_client::TraceParent;
 use nodenomad_gateway::Host;
 use nodenomad_gateway::memory::FREE_BYTES;
+use nodenomad_model::reports::client_table::Protocol;
 use nodenomad_net::event_stream::EventSource;
 
 /// The maximum length of a request ID that the gateway adopts from a client.
@@ -95,7 +96,11 @@ impl Gateway {
             && body.size_hint().exact().is_none_or(|bytes| bytes > FREE_BYTES as u64);
         let event_source = EventSource::of(&parts.method, &parts.headers);
         let mut response = match self.admit(peer, &mut exchange, &mut parts, &request_id, is_grpc).await {
-            Ok(()) => self.route(exchange.call.as_ref(), Request::from_parts(parts, body)).await,
+            Ok(()) => {
+                let _counted =
+                    exchange.call.as_ref().map(|call| call.caller().begin(protocol(is_grpc), 1, false));
+                self.route(exchange.call.as_ref(), Request::from_parts(parts, body)).await
+            }
             Err(problem) => problem.into_response(),
         };
         let problem = respond::take_problem(&mut response);
@@ -172,9 +177,11 @@ impl Gateway {
             };
             let call = caller.map(|(caller, via)| Call::new(&self.host, caller, via, options));
             exchange.call = call.as_ref().ok().cloned();
+            *peer.last_caller.lock() = exchange.call.as_ref().map(|call| call.caller().clone());
             request.extensions.insert(Authentication(call));
         }
-        exchange.permit = Some(self.admission.admit(exchange.call.as_ref().map(Call::caller))?);
+        exchange.permit =
+            Some(self.admission.admit(exchange.call.as_ref().map(Call::caller), protocol(is_grpc))?);
         if !is_grpc {
             self.preconditions.check(&request.method, request.uri.path(), &request.headers)?;
             request.extensions.insert(origin);
@@ -205,6 +212,10 @@ impl Gateway {
         let given = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()).filter(is_valid);
         given.map_or_else(|| format!("{:016x}", self.host.rng().number()), str::to_owned)
     }
+}
+
+fn protocol(is_grpc: bool) -> Protocol {
+    if is_grpc { Protocol::Grpc } else { Protocol::Rest }
 }
 
 async fn call(router: &Router, request: Request<Body>) -> Response {

@@ -227,6 +227,11 @@ pub trait Connection: Send + Sync + 'static {
     /// Returns the socket address of the other side.
     fn remote_addr(&self) -> SocketAddr;
 
+    /// Returns the IP address from which the other side has connected. Unlike [`Connection::remote_addr`], it takes no lock.
+    fn remote_ip(&self) -> IpAddr {
+        self.remote_addr().ip()
+    }
+
     /// Opens a stream. The peer sees the stream when the first byte is written.
     fn open(&self) -> BoxFuture<'_, io::Result<Pipe>>;
 

@@ -9,3 +9,4 @@ pub mod cluster_summary;
 pub mod scrub_queue;
 pub mod request_metrics;
 pub mod slow_log;
+pub mod client_activity;

@@ -8,6 +8,8 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use nodenomad_model::metadata::access::directory::key_id;
+use nodenomad_model::reports::client_table::{Protocol, Usage};
+use nodenomad_model::schedule::balance::work::of_gateway;
 use nodenomad_net::rpc::FrameStream;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::channel_publish_reply::Outcome;
@@ -51,9 +53,13 @@ impl NodeRequestHandler {
     async fn publish_for(&self, from: &dyn Connection, body: Bytes) -> Result<u64, Failure> {
         let permit = self.limiter.try_acquire(body.len());
         let _permit = permit.map_err(|full| failure(FailureCode::FailureBusy, full))?;
+        let usage = Usage { requests: 1, bytes: body.len() as u64, work: of_gateway(1), ..Usage::default() };
         let request = ChannelPublish::decode(body).map_err(invalid)?;
         let caller = self.channel_caller(from)?;
         let service = self.started_channel_service()?;
+        let client = caller.client_id(Protocol::Native);
+        self.check_rate(client, 1).map_err(|it| failure(FailureCode::FailureBusy, it.message))?;
+        self.clients.record(client, usage, None);
         service.publish(caller, request).await
     }
 

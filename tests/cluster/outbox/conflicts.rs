@@ -34,7 +34,8 @@ async fn set_record(world: &World, key: SystemKey, record: impl Message) {
 }
 
 async fn set_user(world: &World, name: &str, role: &str) {
-    let user = UserRecord { name: name.to_owned(), roles: vec![role.to_owned()], created_at_ms: 1 };
+    let user =
+        UserRecord { name: name.to_owned(), roles: vec![role.to_owned()], created_at_ms: 1, limit: None };
     set_record(world, SystemKey::User(name.to_owned()), user).await;
 }
 

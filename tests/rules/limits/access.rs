@@ -1,6 +1,7 @@
 //! Limits on users, roles, credentials and the audit log.
 
 use nodenomad_model::metadata::access;
+use nodenomad_model::reports::client_table;
 use nodenomad_net::identity;
 use nodenomad_node::features::{audit, authentication};
 use nodenomad_node::meta::controller::security::{credentials, logins};
@@ -35,6 +36,12 @@ pub fn rows() -> Vec<Row> {
             access::RULES_MAX.to_string(),
             "rejected",
             "model::metadata::access::check_role_validates_name_and_rules",
+        ),
+        (
+            "clients that a node counts, for each processor",
+            client_table::CLIENTS_MAX.to_string(),
+            "a new client replaces one with little work",
+            "model::reports::client_table::ten_thousand_clients_neither_grow_the_table_nor_displace_the_heaviest",
         ),
         ("roles per user", access::ROLES_OF_USER_MAX.to_string(), "rejected", NO_TEST),
         ("length of a user or role name", bytes(access::NAME_MAX_BYTES), "rejected", NO_TEST),

@@ -23,12 +23,15 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 use nodenomad_gateway::CommandKind;
 use nodenomad_gateway::memory::{FREE_BYTES, Reservation, WAIT_MAX};
+use nodenomad_model::reports::client_table::Protocol::Redis;
 use nodenomad_net::future::boxed;
 use nodenomad_resp::reply::{Protocol, Reply, SHARED_MIN_BYTES};
 use nodenomad_resp::request::{AuthState, ProtocolError, RequestParser};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster_errors::{NOT_MASTER, to_error_reply, without_retry};
+use crate::command_table::Command;
+use crate::commands::catalog::find;
 use crate::connection::connections::Connection;
 use crate::connection::output::OutputBuffer;
 use crate::connection::peer::is_local;
@@ -160,6 +163,22 @@ fn record_batch(session: &Session, batch: &Batch, responses: &[Response]) {
     }
 }
 
+/// Whether the rate limit can refuse a command. The refusal of `MULTI`, `WATCH` or `SELECT` would change the meaning of
+/// the commands that follow in a pipeline, so the commands that manage a connection are exempt.
+fn is_rate_limited(name: &[u8]) -> bool {
+    find(name).is_some_and(|entry| match entry.kind() {
+        CommandKind::Other | CommandKind::Transaction => false,
+        CommandKind::Message => matches!(entry.command, Command::Publish | Command::Spublish),
+        _ => entry.command != Command::Watch,
+    })
+}
+
+/// The error reply for `count` commands that exceed the rate limit.
+fn rate_refusal(session: &Session, count: usize) -> Option<Reply> {
+    let refusal = session.caller.check_rate(Redis, count as u32).err()?;
+    Some(Reply::error(format!("ERR too many requests: {}", refusal.message)))
+}
+
 impl ConnectionIo<'_> {
     /// Sizes the reservation and the buffers for the command that is arriving. Returns false if the command
     /// was rejected for lack of memory.
@@ -238,7 +257,17 @@ impl ConnectionIo<'_> {
 
     /// Executes the batch. `is_followed` means that another command has been parsed after it.
     async fn execute_batch(&mut self, session: &mut Session, is_followed: bool) -> io::Result<()> {
-        let mut next = Some(std::mem::take(&mut self.batch));
+        let batch = std::mem::take(&mut self.batch);
+        let count = batch.commands.len();
+        if count == 0 {
+            return Ok(());
+        }
+        if let Some(refusal) = rate_refusal(session, count) {
+            let responses = Vec::from_iter((0..count).map(|_| session.reject(refusal.clone())));
+            return self.send(session, responses, is_followed).await;
+        }
+        let _counted = session.caller.begin(Redis, count as u32, false);
+        let mut next = Some(batch);
         while let Some(mut batch) = next {
             next = session.split_batch(&mut batch);
             let is_followed = is_followed || next.is_some();
@@ -268,7 +297,16 @@ impl ConnectionIo<'_> {
         if !self.batch.commands.is_empty() {
             Box::pin(self.execute_batch(session, true)).await?;
         }
-        let result = match session.may_block(&args) {
+        if is_rate_limited(&args[0])
+            && let Some(refusal) = rate_refusal(session, 1)
+        {
+            let response = session.reject(refusal);
+            self.send(session, [response], false).await?;
+            return Ok(NextAction::Continue);
+        }
+        let may_block = session.may_block(&args);
+        let _counted = session.caller.begin(Redis, 1, may_block);
+        let result = match may_block {
             true => self.execute_blocking(session, args).await?,
             false => Some(session.execute(args).await),
         };

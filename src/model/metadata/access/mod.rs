@@ -34,6 +34,7 @@
 //! This module does not verify certificates or secrets, and does not store anything.
 
 pub mod permissions;
+pub mod rate_limit;
 pub mod directory;
 pub mod logout;
 

@@ -16,6 +16,9 @@ const APPLY_BYTE_NS: u64 = 4;
 const PROPOSE_NS: u64 = 11_000;
 const PROPOSE_BYTE_NS: u64 = 3;
 
+/// This many rows in a page cost as much as one single-key read, measured in CPU time on all nodes.
+pub const ROWS_PER_READ: u64 = 8;
+
 /// A report averages the work of at least this period.
 pub const LOAD_WINDOW_MS: u64 = 3500;
 

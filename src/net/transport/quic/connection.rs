@@ -4,7 +4,7 @@
 //! instead of a normal end.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
@@ -21,6 +21,7 @@ use crate::scheduler::Lane;
 pub(super) struct QuicConnection {
     pub(super) connection: quinn::Connection,
     pub(super) peer: Peer,
+    pub(super) remote_ip: IpAddr,
     pub(super) class: Class,
     pub(super) key_hash: Option<[u8; 32]>,
     /// Set only for incoming connections.
@@ -81,6 +82,10 @@ impl Connection for QuicConnection {
     fn remote_addr(&self) -> SocketAddr {
         let address = self.connection.remote_address();
         SocketAddr::new(address.ip().to_canonical(), address.port())
+    }
+
+    fn remote_ip(&self) -> IpAddr {
+        self.remote_ip
     }
 
     fn open(&self) -> BoxFuture<'_, io::Result<Pipe>> {

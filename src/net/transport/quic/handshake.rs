@@ -174,6 +174,7 @@ async fn admit(
     let mut confirmation = connection.open_uni().await.map_err(|error| error.to_string())?;
     confirmation.write_all(&ADMITTED).await.map_err(|error| error.to_string())?;
     Ok(QuicConnection {
+        remote_ip: connection.remote_address().ip().to_canonical(),
         connection,
         peer,
         class,
@@ -254,8 +255,16 @@ pub(super) async fn dial(
         }
     }
     let flags = TunnelFlags::default();
-    let connection =
-        Arc::new(QuicConnection { connection, peer, class, key_hash, _permit: None, flags, account });
+    let connection = Arc::new(QuicConnection {
+        remote_ip: connection.remote_address().ip().to_canonical(),
+        connection,
+        peer,
+        class,
+        key_hash,
+        _permit: None,
+        flags,
+        account,
+    });
     key_checker.track(&connection);
     Ok(connection)
 }

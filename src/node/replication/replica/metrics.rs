@@ -3,14 +3,12 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nodenomad_machine::histogram::Histogram;
-use nodenomad_model::schedule::balance::work::Served;
+use nodenomad_model::schedule::balance::work::{ROWS_PER_READ, Served};
 use prometheus_client::metrics::counter::Counter;
 
 /// This many keys in a multi-key write cost as much as one single-key write, measured in CPU time on all
 /// nodes.
 const KEYS_PER_WRITE: u64 = 3;
-/// This many rows in a page cost as much as one single-key read, measured in the same way.
-const ROWS_PER_READ: u64 = 8;
 
 /// Metrics shared by all replicas of a node.
 #[derive(Debug)]

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use nodenomad_model::data::key::Key;
 use nodenomad_model::metadata::access::{Directory, Verb};
 use nodenomad_model::metadata::system::SystemKey;
+use nodenomad_model::reports::client_table::{ClientId, Protocol};
 use nodenomad_net::wire::{
     AdminRequest, Failure, GatewayCall, OnBehalfOf, access_request, admin_request, request,
 };
@@ -69,6 +70,15 @@ impl GatewayCaller {
         match &self.user.as_ref()?.1 {
             GatewayCredential::Guest => None,
             GatewayCredential::Secret { id, .. } | GatewayCredential::Certificate(id) => Some(id),
+        }
+    }
+
+    /// The client as which the caller's requests are counted.
+    pub fn client_id(&self, protocol: Protocol) -> ClientId<'_> {
+        ClientId {
+            user: self.name().unwrap_or_default(),
+            address: self.address.ip().to_canonical(),
+            protocol,
         }
     }
 
@@ -145,11 +155,6 @@ impl NodeRequestHandler {
             self.permits(caller, permission).then_some(()).ok_or_else(Failure::default)
         };
         gateway_permissions(body, &mut check).is_ok()
-    }
-
-    /// Returns how many requests per second the caller's user can make at one node, or `None` if there is no limit.
-    pub fn rate_limit(&self, caller: &GatewayCaller) -> Option<u32> {
-        self.view.current().access.rate_limit(caller.name()?)
     }
 
     /// Authorizes a request that a gateway is about to send for its caller. Refusals and admin changes are

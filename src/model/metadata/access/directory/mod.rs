@@ -10,6 +10,7 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use prost::Message;
 
+use super::rate_limit::RateLimit;
 use super::{ADMIN, AccessError, CREDENTIALS_MAX, Permissions, ROLES_MAX, Rule, USERS_MAX, Verb, built_in};
 use crate::id::NodeId;
 use crate::metadata::map::RecordError;
@@ -158,10 +159,22 @@ impl Directory {
         prefixes
     }
 
-    /// Returns the rate limit of `user` in requests per second: the highest among the user's roles that set one.
-    pub fn rate_limit(&self, user: &str) -> Option<u32> {
-        let roles = self.user(user)?.record.roles.iter().filter_map(|role| self.roles.get(role));
-        roles.map(|role| role.requests_per_s).filter(|limit| *limit > 0).max()
+    /// Returns the rate limit of `user`: the highest among the user's roles that set one, or the user's own limit if
+    /// that is lower and has not expired.
+    pub fn rate_limit(&self, user: &str, now_ms: impl FnOnce() -> u64) -> Option<RateLimit<'_>> {
+        let record = &self.user(user)?.record;
+        let roles = record.roles.iter().filter_map(|role| self.roles.get(role));
+        let of_roles =
+            roles.filter(|role| role.requests_per_s > 0).max_by_key(|role| role.requests_per_s).map(|role| {
+                RateLimit { requests_per_s: role.requests_per_s, role: Some(&role.name), ends_in_ms: None }
+            });
+        let own = record.limit.map(|limit| RateLimit {
+            requests_per_s: limit.requests_per_s,
+            role: None,
+            ends_in_ms: limit.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now_ms())),
+        });
+        let own = own.filter(|limit| limit.ends_in_ms != Some(0));
+        of_roles.into_iter().chain(own).min_by_key(|limit| limit.requests_per_s)
     }
 
     /// Fails if another user would exceed [`USERS_MAX`].
@@ -294,7 +307,7 @@ pub fn redact(credential: &CredentialRecord) -> CredentialRecord {
 
 /// Returns the initial administrator of a new cluster.
 pub fn first_user(now_ms: u64) -> UserRecord {
-    UserRecord { name: ADMIN.to_owned(), roles: vec![ADMIN.to_owned()], created_at_ms: now_ms }
+    UserRecord { name: ADMIN.to_owned(), roles: vec![ADMIN.to_owned()], created_at_ms: now_ms, limit: None }
 }
 
 fn check_limit(count: usize, limit: usize, what: &'static str) -> Result<(), AccessError> {
@@ -326,7 +339,7 @@ mod tests {
 
     fn user(name: &str, roles: &[&str]) -> (SystemKey, Vec<u8>) {
         let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-        let record = UserRecord { name: name.to_owned(), roles, created_at_ms: 1 };
+        let record = UserRecord { name: name.to_owned(), roles, created_at_ms: 1, limit: None };
         (SystemKey::User(name.to_owned()), record.encode_to_vec())
     }
 
@@ -352,8 +365,27 @@ mod tests {
             user("bob", &["fast", "slow"]),
             user("eve", &["admin", "app"]),
         ]);
-        let limits = ["ann", "bob", "eve", "unknown"].map(|name| directory.rate_limit(name));
-        assert_eq!(limits, [Some(5), Some(50), None, None]);
+        let limits = ["ann", "bob", "eve", "unknown"].map(|name| directory.rate_limit(name, || 0));
+        assert_eq!(limits.map(|limit| Some(limit?.requests_per_s)), [Some(5), Some(50), None, None]);
+    }
+
+    #[test]
+    fn own_rate_limit_applies_until_it_expires_and_never_raises_that_of_a_role() {
+        let role = RoleRecord { name: "slow".to_owned(), rules: Vec::new(), requests_per_s: 50 };
+        let limit_at = |requests_per_s, expires_at_ms, now_ms: u64| {
+            let limit = Some(crate::wire::UserLimit { requests_per_s, expires_at_ms });
+            let ann = UserRecord { roles: vec!["slow".to_owned()], limit, ..UserRecord::default() };
+            let directory = directory(&[
+                (SystemKey::Role("slow".to_owned()), role.encode_to_vec()),
+                (SystemKey::User("ann".to_owned()), ann.encode_to_vec()),
+            ]);
+            let limit = directory.rate_limit("ann", || now_ms).unwrap();
+            (limit.requests_per_s, limit.role.is_some(), limit.ends_in_ms)
+        };
+        assert_eq!(limit_at(5, Some(1000), 999), (5, false, Some(1)));
+        assert_eq!(limit_at(5, Some(1000), 1000), (50, true, None));
+        assert_eq!(limit_at(5, None, u64::MAX), (5, false, None));
+        assert_eq!(limit_at(500, None, 0), (50, true, None));
     }
 
     fn key(user: &str, hash: &[u8]) -> (SystemKey, Vec<u8>) {

@@ -9,6 +9,7 @@ use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::jobs::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_model::metadata::access::directory::{CredentialOwner, password_id, redact};
+use nodenomad_model::metadata::access::rate_limit::USER_LIMITS_SINCE;
 use nodenomad_model::metadata::access::{
     ADMIN, AccessError, Directory, ROLES_OF_USER_MAX, Verb, check_name, check_role,
 };
@@ -16,12 +17,12 @@ use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::metadata::system::{SystemKey, is_name};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::version::ClusterVersion;
-use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord, UserRecord};
+use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord, UserLimit, UserRecord};
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AccessEnforce, AccessReply, AccessRequest, AccessWhy, AdminReply, Handover, RolePut, UserAdd, UserGrant,
-    UserRemove, WorkAssign, access_request::Body,
+    UserLimitSet, UserRemove, WorkAssign, access_request::Body,
 };
 use prost::Message;
 
@@ -116,6 +117,7 @@ impl Controller {
             Body::UserAdd(add) => self.user_add(edit()?, add, &caller.restored).await,
             Body::UserRemove(remove) => self.user_remove(edit()?, remove).await,
             Body::UserGrant(grant) => self.user_grant(edit()?, grant).await,
+            Body::UserLimit(set) => self.user_limit(set).await,
             Body::RolePut(put) => self.role_put(edit()?, put).await,
             Body::RoleRemove(remove) => self.role_remove(&remove.name).await,
             Body::CertificateIssue(issue) => self.certificate_issue(issue).await,
@@ -228,7 +230,12 @@ impl Controller {
             Some(_) => edit,
             None => {
                 let roles = vec![ADMIN.to_owned()];
-                let user = UserRecord { name: name.to_owned(), roles, created_at_ms: self.clock.wall_ms() };
+                let user = UserRecord {
+                    name: name.to_owned(),
+                    roles,
+                    created_at_ms: self.clock.wall_ms(),
+                    limit: None,
+                };
                 edit.put(&SystemKey::User(name.to_owned()), &user)?
             }
         };
@@ -255,6 +262,7 @@ impl Controller {
             name,
             roles: updated_roles(&edit.before, &[], add.roles.iter(), &[])?,
             created_at_ms,
+            limit: None,
         };
         let mut edit = edit.put(&SystemKey::User(add.name.clone()), &record)?;
         edit.change = edit.change.put(&SystemKey::UserIncarnation(add.name.clone()), "", None);
@@ -290,6 +298,23 @@ impl Controller {
         let record = UserRecord { roles, ..record };
         edit.put(&SystemKey::User(grant.name.clone()), &record)?.commit_with(grant.handover.as_ref()).await?;
         Ok(AccessReply { users: vec![record], ..AccessReply::default() })
+    }
+
+    /// The response omits the user's record, because an operator need not be allowed to see roles.
+    async fn user_limit(&self, set: &UserLimitSet) -> Result<AccessReply, AdminError> {
+        self.require_version("rate limits of single users", USER_LIMITS_SINCE)?;
+        check_name(&set.user)?;
+        let key = SystemKey::User(set.user.clone());
+        let (record, stamp) = self
+            .metadata
+            .record::<UserRecord>(&key, "a user")?
+            .ok_or_else(|| AdminError::NotFound(format!("user {} does not exist", set.user)))?;
+        let expires_at_ms =
+            (set.duration_ms > 0).then(|| self.clock.wall_ms().saturating_add(set.duration_ms));
+        let limit = (set.requests_per_s > 0)
+            .then_some(UserLimit { requests_per_s: set.requests_per_s, expires_at_ms });
+        self.metadata.write(&key, &UserRecord { limit, ..record }, Some(stamp)).await?;
+        Ok(AccessReply::default())
     }
 
     async fn work_assign(&self, assign: &WorkAssign) -> Result<AccessReply, AdminError> {

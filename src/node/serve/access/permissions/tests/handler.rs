@@ -188,7 +188,8 @@ async fn monitor_receives_only_the_sampled_keys_that_its_user_may_read() {
     with_handler(async |handler| {
         let rules = vec![RuleRecord { verb: "read".to_owned(), prefix: Bytes::from_static(b"app/") }];
         let role = RoleRecord { name: "app".to_owned(), rules, ..RoleRecord::default() };
-        let user = UserRecord { name: "bob".to_owned(), roles: vec!["app".to_owned()], created_at_ms: 0 };
+        let user =
+            UserRecord { name: "bob".to_owned(), roles: vec!["app".to_owned()], ..UserRecord::default() };
         set_record(handler, (SystemKey::Role("app".to_owned()), role.encode_to_vec())).await;
         set_record(handler, (SystemKey::User("bob".to_owned()), user.encode_to_vec())).await;
         set_record(handler, reader_record("ann")).await;

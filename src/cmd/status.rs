@@ -2,21 +2,20 @@
 
 use std::time::Duration;
 
+use nodenomad_admin::findings;
 use nodenomad_client::Client;
-use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::wording::counted;
-use nodenomad_view::advice::advice;
-use nodenomad_view::cluster::Health;
-use nodenomad_view::cluster::problems::Problem;
 use nodenomad_view::humanize::short_duration;
-use nodenomad_view::workers::WorkerView;
-use nodenomad_view::{observation, probe};
+use nodenomad_view::observation::{self, LeaderWait};
+use nodenomad_view::probe;
+use nodenomad_view::severity::Severity;
+use nodenomad_view::view_model::{Topic, ViewModel};
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table, wrap};
 
@@ -28,7 +27,8 @@ const LEADER_GRACE: Duration = Duration::from_millis(700);
 /// Show whether the cluster is healthy
 ///
 /// The cluster is healthy if every node is up and reachable, no disk is full, and every shard has a leader and all its
-/// replicas. Exits with code 1 otherwise. A stopped or lagging view and an unfinished schema change are only warnings.
+/// replicas. Exits with code 1 otherwise. It also lists the warnings and notes of nomad doctor about the cluster, which
+/// do not change the exit code.
 ///
 /// Without a quorum, it shows what the members report about themselves, and exits with code 3.
 #[derive(Debug, clap::Args)]
@@ -42,50 +42,35 @@ impl Status {
         let ui = global.ui();
         let client = session::connect(global).await?;
         let show_once = async |ui: &Ui| {
-            let health = tokio::select! {
+            let model = tokio::select! {
                 biased;
-                fetched = health(&client) => fetched?,
-                Some(reported) = Box::pin(health_if_leader_is_out_of_reach(&client)) => reported,
+                fetched = Box::pin(findings::collect(&client, LeaderWait::UntilTimeout)) => {
+                    fetched.or_fail(|| "cannot get the status of the nodes".to_owned())?
+                }
+                Some(reported) = Box::pin(model_if_leader_is_out_of_reach(&client)) => reported,
             };
-            let advice = advice(&client, &health).await;
+            let health = &model.health;
             let verdict = if health.healthy { "healthy" } else { "not healthy" };
-            ui.show(&health, || render(&health, verdict, advice, ui.columns()), || verdict.to_owned())?;
-            if let Some(outage) = health.outage() {
-                let failure = Failure::new(Exit::Unreachable, "cannot get the status from the meta leader");
-                return Err(failure.because(outage.text.clone()).hint(outage.hint.clone()));
-            }
+            ui.show(health, || render(&model, verdict, ui.columns()), || verdict.to_owned())?;
+            session::require_quorum(health.outage())?;
             Ok(if health.healthy { Exit::Done } else { Exit::No })
         };
         self.watch.show(&ui, show_once).await
     }
 }
 
-/// Fetches the current health of the cluster.
-pub async fn health(client: &Client) -> Result<Health, Failure> {
-    let health =
-        observation::health(client).await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
-    if !health.is_from_leader() {
-        return Ok(health);
-    }
-    // Report health even if the backup status cannot be read.
-    let backups = nodenomad_admin::backups::status(client).await.unwrap_or_default();
-    let backup_oldest_ms = backups.last.as_ref().map(|last| last.oldest_ms).filter(|time_ms| *time_ms > 0);
-    let backup_log_ms = backups.log.and_then(|log| log.window_ms());
-    let backup_time_ms = backups.last.map(|last| Timestamp(last.at).ms()).filter(|time_ms| *time_ms > 0);
-    Ok(Health { backup_time_ms, backup_oldest_ms, backup_log_ms, ..health })
-}
-
 /// Returns the members' reports if they have a leader that only this client cannot reach. An election does not end that
 /// state, so there is no reason to wait for the timeout.
-async fn health_if_leader_is_out_of_reach(client: &Client) -> Option<Health> {
+async fn model_if_leader_is_out_of_reach(client: &Client) -> Option<ViewModel> {
     tokio::time::sleep(LEADER_GRACE).await;
     let reports = probe::members(client).await.ask_peers(client).await;
-    let health = observation::from_members(client, reports, None).ok()?.health;
+    let model = observation::from_members(client, reports, None).ok()?;
     tokio::time::sleep(LEADER_GRACE).await;
-    health.quorum.then_some(health)
+    model.health.quorum.then_some(model)
 }
 
-fn render(health: &Health, verdict: &str, advice: Option<(String, String)>, columns: Option<u16>) -> String {
+fn render(model: &ViewModel, verdict: &str, columns: Option<u16>) -> String {
+    let health = &model.health;
     let nodes = match health.nodes - health.nodes_up {
         0 => format!("{}, all up", health.nodes),
         down => format!("{}, {down} not up", health.nodes),
@@ -98,14 +83,12 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, String)>, colu
         ("under-replicated", format::count(health.under_replicated)),
         ("map", format!("version {}", health.map_epoch)),
     ];
-    if !health.quorum {
-        rows.insert(
-            1,
-            ("source", "the members' own reports, because no meta leader has a quorum".to_owned()),
-        );
-    }
-    if health.quorum && !health.is_from_leader() {
-        rows.insert(1, ("source", "the reports of the members that this machine reaches".to_owned()));
+    if let Some(unknown) = model.unknown() {
+        let source = match health.quorum {
+            true => "the reports of the members that this machine reaches",
+            false => "the members' own reports, because no meta leader has a quorum",
+        };
+        rows.insert(1, ("source", format!("{source}; {unknown}")));
     }
     for region in &health.regions {
         let (name, up, nodes, leaders) =
@@ -139,14 +122,19 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, String)>, colu
     if !health.redis.is_empty() {
         rows.push(("redis", health.redis.join(", ")));
     }
-    let warnings = health.workers.iter().filter_map(WorkerView::warning);
-    rows.extend(warnings.map(|(text, hint)| ("warning", format!("{text} ({hint})"))));
-    rows.extend(health.check_warnings.iter().map(|it| ("warning", format!("{} ({})", it.text, it.hint))));
-    for message in health.problems.iter().filter_map(Problem::message) {
-        rows.extend([("problem", message.text.clone()), ("try", message.hint.clone())]);
-    }
-    if let Some((problem, hint)) = advice {
-        rows.extend([("problem", problem), ("try", hint)]);
+    for finding in model.messages.iter().filter(|it| it.topic != Topic::Summary) {
+        let is_unhealthy = health.problems.iter().any(|problem| match problem.message() {
+            Some(own) => own == finding,
+            None => matches!(finding.topic, Topic::Shards(_)),
+        });
+        let label = match finding.state {
+            Severity::Good => continue,
+            Severity::Busy => "note",
+            Severity::Warning if !is_unhealthy => "warning",
+            Severity::Warning | Severity::Bad => "problem",
+        };
+        rows.push((label, finding.text.clone()));
+        rows.extend((!finding.hint.is_empty()).then(|| ("try", finding.hint.clone())));
     }
     if let Some(columns) = columns {
         let indent = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + 2;
@@ -160,41 +148,41 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, String)>, colu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodenomad_model::wire::NodeRecord;
-    use nodenomad_net::wire::{MapReply, NodeStatus};
-    use nodenomad_view::cluster::Cluster;
-    use nodenomad_view::cluster::problems::Evidence;
+    use nodenomad_model::wire::{BackupDone, BackupSchedule, NodeRecord};
+    use nodenomad_net::wire::{BackupReply, MapReply, MonitorReply, NodeStatus};
 
     #[test]
     fn lines_break_between_addresses_on_a_terminal_only() {
-        let redis = vec!["127.0.0.1:37379".to_owned(); 5];
-        let health = Health { redis, ..Cluster::from_statuses(&MapReply::default(), &[]).health(3) };
-        let page = render(&health, "", None, Some(80));
+        let mut model = ViewModel::new(&MapReply::default(), &MonitorReply::default());
+        model.health.redis = vec!["127.0.0.1:37379".to_owned(); 5];
+        let page = render(&model, "", Some(80));
         assert!(page.lines().all(|line| line.len() <= 80), "{page}");
         assert_eq!(page.matches("127.0.0.1:37379").count(), 5);
-        assert!(render(&health, "", None, None).contains(&health.redis.join(", ")));
+        assert!(render(&model, "", None).contains(&model.health.redis.join(", ")));
     }
 
     #[test]
-    fn problems_and_the_source_of_the_reports_are_shown() {
+    fn problems_warnings_and_the_source_of_the_reports_are_shown() {
         let member = NodeRecord { node: 1, ..NodeRecord::default() };
         let map = MapReply { nodes: vec![member], ..MapReply::default() };
-        let page = |free_bytes: u64, outage: Option<&str>| {
+        let model = |free_bytes: u64, backups: Option<BackupReply>| {
             let state = "up".to_owned();
-            let statuses =
-                [NodeStatus { node: 1, state, free_bytes, reserve_bytes: 9, ..NodeStatus::default() }];
-            let cluster = Cluster::from_statuses(&map, &statuses);
-            let health = cluster.health_with(Evidence {
-                outage,
-                replicas: 3,
-                nodes: &cluster.nodes(),
-                shards: &[],
-                observed: cluster.observed(),
-            });
-            render(&health, "", None, None)
+            let nodes =
+                vec![NodeStatus { node: 1, state, free_bytes, reserve_bytes: 9, ..NodeStatus::default() }];
+            ViewModel::new(&map, &MonitorReply { nodes, backups, ..MonitorReply::default() })
         };
-        assert!(!page(9, None).contains("problem") && !page(9, None).contains("source"));
-        assert!(page(8, None).contains("n1: disk full"));
-        assert!(page(9, Some("no leader responds")).contains("the members' own reports"));
+        let has_row = |model: &ViewModel, label: &str, text: &str| {
+            render(model, "", None).lines().any(|line| line.starts_with(label) && line.contains(text))
+        };
+        let mut healthy = model(9, None);
+        assert!(!has_row(&healthy, "problem", "") && !has_row(&healthy, "source", ""));
+        assert!(has_row(&model(8, None), "problem", "n1: disk full"));
+        let last = Some(BackupDone { failed: "no such folder".to_owned(), ..BackupDone::default() });
+        let schedule = Some(BackupSchedule::default());
+        let failing = model(9, Some(BackupReply { last, schedule, ..BackupReply::default() }));
+        assert!(failing.health.healthy && has_row(&failing, "warning", "no such folder"));
+        assert!(has_row(&failing, "try", "nomad backup schedule"));
+        healthy.health.quorum = false;
+        assert!(has_row(&healthy, "source", "the members' own reports"));
     }
 }

@@ -4,13 +4,14 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
+use crate::cluster::node_arg::NodeArg;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
 use crate::output::table;
 use crate::txn;
 use nodenomad_admin::why::{self, Subject};
-use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::id::{MigrationId, ShardId};
 
 /// Explain the state of a shard, node, migration or transaction
 ///
@@ -18,21 +19,25 @@ use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 #[derive(Debug, Subcommand)]
 pub enum Why {
     /// Explain a shard's replica placement and pending changes
+    #[command(add = crate::input::effect::ReadOnly)]
     Shard {
         /// Shard ID, as shown by `shard ls`
         id: ShardId,
     },
     /// Explain why a node holds its current replicas
+    #[command(add = crate::input::effect::ReadOnly)]
     Node {
-        /// Node ID, as shown by `node ls`
-        id: NodeId,
+        /// Node ID, name or address, as shown by `node ls`
+        id: NodeArg,
     },
     /// Explain a migration's current state or its outcome
+    #[command(add = crate::input::effect::ReadOnly)]
     Migration {
         /// Migration ID, as shown by `migrate ls`
         id: MigrationId,
     },
     /// Explain what blocks a transaction, or why it was aborted
+    #[command(add = crate::input::effect::ReadOnly)]
     Txn {
         /// Transaction name, as printed by `nomad txn begin`, or the long name from an error message
         txn: String,
@@ -52,7 +57,11 @@ impl Why {
                 return show(global, WhyView { sentences: txn::why::why(global, &name).await? });
             }
             Why::Shard { id } => Subject::Shard(id.0),
-            Why::Node { id } => Subject::Node(id.0),
+            Why::Node { id } => {
+                let client = session::connect(global).await?;
+                let subject = Subject::Node(id.id(&client).await?.0);
+                return show(global, WhyView { sentences: why::explain(&client, subject).await? });
+            }
             Why::Migration { id } => Subject::Migration(id.0),
         };
         show(global, WhyView { sentences: why::explain(&session::connect(global).await?, subject).await? })

@@ -1,4 +1,4 @@
-//! Advice for operators whose cluster has lost nodes.
+//! Advice for operators whose cluster has lost nodes, or would not survive a loss.
 
 use std::collections::BTreeSet;
 
@@ -6,26 +6,33 @@ use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_model::wording::counted;
 
-use super::cluster::Health;
 use super::probe::{self, Probe};
+use super::severity::Severity;
+use super::view_model::{HealthMessage, ShardRow, Topic, ViewModel};
 
 /// The maximum number of shards in a hint. Without any, `shard recover` selects them itself.
 const HINTED_SHARDS_MAX: usize = 8;
 
-/// A problem that the cluster cannot repair by itself, and what to do about it.
-pub async fn advice(client: &Client, health: &Health) -> Option<(String, String)> {
-    if !health.quorum {
-        // The outage is among the problems, with its own hint.
-        return None;
+/// Reports a cluster that would not survive the loss of one node, or of all its disks.
+pub fn precautions(model: &ViewModel) -> Vec<HealthMessage> {
+    let mut all = Vec::new();
+    let has_two_voters = |it: &ShardRow| it.view.replicas.iter().filter(|it| it.role == "voter").count() == 2;
+    if model.health.nodes == 2 && model.shards.iter().any(has_two_voters) {
+        let text = "only two nodes are left: the cluster stops if either one fails".to_owned();
+        all.push(HealthMessage::new(Topic::TwoNodes, Severity::Warning, text, "add a node: nomad token new"));
     }
-    if health.leaderless > 0 {
-        return quorum_loss(client, &probe::members(client).await.ask_peers(client).await).await;
+    if model.health.backup_time_ms.is_none() {
+        let text = "there is no backup: if all replicas are lost, the data cannot be recovered".to_owned();
+        all.push(HealthMessage::new(Topic::NoBackup, Severity::Busy, text, "nomad backup now LOCATION"));
     }
-    let map = client.map();
-    let has_two_voters = map.shards().any(|route| route.replicas.iter().filter(|one| one.voter).count() == 2);
-    let cause = "only two nodes are left: the cluster stops if either one fails";
-    (health.nodes == 2 && has_two_voters)
-        .then(|| (cause.to_owned(), "add a node: nomad token new".to_owned()))
+    all
+}
+
+/// The result of [`quorum_loss`] as a finding.
+pub async fn quorum_message(client: &Client, probe: &Probe) -> Option<HealthMessage> {
+    let (cause, hint) = quorum_loss(client, probe).await?;
+    let topic = if probe.has_meta_majority(client) { Topic::ShardQuorum } else { Topic::Quorum };
+    Some(HealthMessage::new(topic, Severity::Bad, cause, hint))
 }
 
 /// If a shard has no quorum, returns the cause, and a hint with the command that recovers the shard.

@@ -38,8 +38,8 @@ const BALANCE_MESSAGES_MAX: usize = 5;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Trend {
     /// The disk's growth in the last hour, which detects a sudden change, and in the last day.
-    growth: [Option<DiskGrowth>; 2],
-    busy_processors: f64,
+    pub growth: [Option<DiskGrowth>; 2],
+    pub busy_processors: f64,
 }
 
 /// The trend of each node. Trends change slowly, so they can be reused for a while.
@@ -213,7 +213,7 @@ fn first_full_disk(usage: &[(NodeId, NodeUsage)]) -> Option<HealthMessage> {
         humanize::short_duration(growth.observed_ms),
     );
     let state = if left_ms < URGENT_MS { Severity::Warning } else { Severity::Busy };
-    Some(HealthMessage::new(Topic::DiskGrowth(node), state, text, format!("nomad why node {node}")))
+    Some(HealthMessage::new(Topic::DiskGrowth(node), state, text, "nomad kv du"))
 }
 
 /// Names the hot shards and their hot keys. A node returns only the keys that the connection's user is allowed to
@@ -254,8 +254,9 @@ fn hot_shard(shard: ShardId, per_s: u64, total: u64, keys: &[(Key, u32)]) -> Hea
         names => format!("; hot keys: {}", names.join(", ")),
     };
     let (rate, percent) = (humanize::count(per_s), per_s * 100 / total);
-    let text =
-        format!("{shard} is hot: {rate} operations per second, {percent}% of the cluster's load{keys}");
+    let text = format!(
+        "{shard} is hot: {percent}% of the cluster's load, as much as {rate} single-key requests per second{keys}"
+    );
     HealthMessage::new(Topic::HotShard(shard), Severity::Busy, text, format!("nomad why shard {shard}"))
 }
 
@@ -391,8 +392,8 @@ mod tests {
             (forecasts(&model, &Trends::new()).len(), model.messages[0].hint.clone())
         };
         let (count, hint) = advice(58 << 10);
-        assert!(count == 0 && hint.starts_with("remove other files"), "{count}: {hint}");
-        assert_eq!(advice(90 * GIB), (1, "enlarge the disk, or delete keys".to_owned()));
+        assert!(count == 0 && hint.starts_with("nomad kv du; remove other files"), "{count}: {hint}");
+        assert_eq!(advice(90 * GIB), (1, "nomad kv du; delete keys, or enlarge the disk".to_owned()));
     }
 
     #[test]

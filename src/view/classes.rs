@@ -179,7 +179,7 @@ pub(crate) fn health_messages(classes: &[ClassView]) -> Vec<HealthMessage> {
     for class in classes {
         let label = &class.label;
         if let Some((severity, text)) = class.problem() {
-            let hint = "delete keys, or raise `max` with nomad class set";
+            let hint = "nomad kv du; delete keys, or raise `max` with nomad class set";
             messages.push(HealthMessage::new(Topic::Class(label.clone()), severity, text, hint));
         } else if class.definition.writes == Writes::Available {
             messages.push(note(

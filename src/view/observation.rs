@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::cluster::problems::{Problem, ProblemKind, Subject};
 use super::cluster::{Cluster, Health};
+use super::history::MetricsHistory;
 use super::metadata::to_wire;
 use super::probe::{self, Probe};
 use super::view_model::ViewModel;
@@ -86,7 +87,17 @@ async fn ask_members(client: &Client, wait: LeaderWait) -> Probe {
     probe.ask_peers(client).await
 }
 
-/// The health that `status` shows.
+/// The view model of the meta leader, or of the members' own reports. With [`LeaderWait::Brief`], only a lost majority
+/// ends the wait early, and an election does not.
+pub async fn model(client: &Client, wait: LeaderWait) -> Result<ViewModel, Error> {
+    match observe(client, wait, Box::pin(from_leader(client))).await? {
+        Observed::Leader(model) => Ok(model),
+        Observed::Members(probe) if wait == LeaderWait::Brief => Box::pin(after_probe(client, probe)).await,
+        Observed::Members(probe) => from_members(client, probe, None),
+    }
+}
+
+/// Only the health, which costs less than [`model`].
 pub async fn health(client: &Client) -> Result<Health, Error> {
     match observe(client, LeaderWait::UntilTimeout, Box::pin(health_from_leader(client))).await? {
         Observed::Leader(health) => Ok(health),
@@ -124,7 +135,9 @@ pub async fn after_probe(client: &Client, probe: Probe) -> Result<ViewModel, Err
 pub async fn from_leader(client: &Client) -> Result<ViewModel, Error> {
     let (mut response, details) = client.monitor_with_details(MonitorRequest::default()).await?;
     let map = response.map.take().unwrap_or_default();
-    Ok(ViewModel::with_details(&map, &response, &details))
+    let mut history = MetricsHistory::default();
+    history.record(&response);
+    Ok(ViewModel::with_details(&map, &response, &details).with_latency(&history))
 }
 
 /// Combines the members' own reports. `replicas` is the replication factor, if the caller knows it.

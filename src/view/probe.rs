@@ -102,7 +102,7 @@ impl Probe {
             Ok(_) => format!("let UDP pass from this machine to {address}"),
             Err(_) => format!("check that this machine can resolve {address} in DNS, and that UDP passes"),
         };
-        Some(HealthMessage::new(Topic::Quorum, Severity::Bad, text, hint))
+        Some(HealthMessage::new(Topic::OutOfReach, Severity::Bad, text, hint))
     }
 
     /// Whether a majority of the meta shard's voters has responded.

@@ -7,26 +7,29 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
 use nodenomad_client::StatusDetails;
+use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::metadata::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::reports::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord, Span, TimelineEvent};
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{
-    BalanceNote, MapReply, MonitorReply, NodeEvidence, NodeLoad, NodeStatus, OutboxStatus, ShardJob,
-    ShardLoad, WorkerStatus,
+    BackupReply, BalanceNote, MapReply, MonitorReply, NodeEvidence, NodeLoad, NodeStatus, OutboxStatus,
+    ShardJob, ShardLoad, WorkerStatus,
 };
 
 use super::activity::{self, Activity, Sources};
 use super::backups;
 use super::classes;
 use super::cluster::problems::links::lag_messages;
-use super::cluster::problems::{Evidence, Problem, ProblemKind, Subject, damage};
+use super::cluster::problems::{Evidence, Problem, ProblemKind, Subject, checks, damage, starved, tokens};
 use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, DISK_WARNING_PERCENT, Health, NodeView, ReplicaView, ShardView};
+use super::history::MetricsHistory;
 use super::humanize;
 use super::jobs::JobView;
 use super::key_bounds::{HIDDEN, is_visible};
+use super::latency_spike;
 use super::links::LinkMatrix;
 use super::migration::MigrationView;
 use super::severity::Severity;
@@ -56,9 +59,9 @@ pub struct ViewModel {
     pub now_ms: u64,
     pub reported_by: u64,
     pub health: Health,
-    /// Health messages, most severe first. There is always at least one.
+    /// The findings, most severe first. There is always at least one. `nodenomad_admin::findings` completes them.
     pub messages: Vec<HealthMessage>,
-    /// The age of the oldest scrub, which only `doctor` shows.
+    /// The age of the oldest scrub. It is among the findings only if it is overdue.
     pub oldest_scrub: Option<HealthMessage>,
     /// What the planner does about load and size, the most valuable step first.
     pub balance_notes: Vec<BalanceNote>,
@@ -118,6 +121,7 @@ pub struct ShardRow {
     pub position: u64,
     /// The shard's index in key order.
     pub key_index: usize,
+    /// The load, in single-key requests per second. A scan or a large write counts as several.
     pub operations_per_s: u64,
     pub p99_us: u64,
     /// The source and target nodes, if the shard is migrating.
@@ -153,7 +157,7 @@ impl ViewModel {
     }
 
     /// `outage` says why no leader of the meta shard has a quorum, if none has.
-    pub(crate) fn with_outage(
+    pub fn with_outage(
         map: &MapReply,
         response: &MonitorReply,
         evidence: &[NodeEvidence],
@@ -162,13 +166,18 @@ impl ViewModel {
         let cluster = Cluster::from_statuses(map, &response.nodes).with_evidence(evidence);
         let views = cluster.shards();
         let node_views = cluster.nodes_with(&views);
-        let health = cluster.health_with(Evidence {
+        let mut health = cluster.health_with(Evidence {
             outage,
             replicas: response.replicas,
             nodes: &node_views,
             shards: &views,
             observed: cluster.observed(),
         });
+        if let Some(BackupReply { last, log, .. }) = &response.backups {
+            health.backup_time_ms = last.as_ref().map(|last| Timestamp(last.at).ms()).filter(|ms| *ms > 0);
+            health.backup_oldest_ms = last.as_ref().map(|last| last.oldest_ms).filter(|ms| *ms > 0);
+            health.backup_log_ms = log.as_ref().and_then(|log| log.window_ms());
+        }
         let lag = lag_messages(&node_views, &views);
         let migrations = response.migrations.iter().map(MigrationView::new);
         let mut migrations: Vec<MigrationView> =
@@ -179,7 +188,11 @@ impl ViewModel {
             LinkMatrix::new(node_views.iter().map(|node| node.id).collect(), &cluster.nodes_up(), evidence);
         let nodes = nodes(response, node_views, &shards, &links, &health.problems, cluster.observed());
         let mut messages = cluster_messages(&health, &nodes, &shards);
-        messages.extend(lag);
+        let observed = || cluster.observed().values().copied();
+        messages.extend(checks::warnings(observed()).into_iter().chain(tokens::warnings(observed())));
+        messages.extend(lag.into_iter().chain(starved::notice(observed())));
+        let oldest_scrub = damage::oldest_scrub(cluster.observed(), response.now_ms);
+        messages.extend(oldest_scrub.clone().filter(|message| message.state > Severity::Good));
         messages.extend(single_points_of_failure(&health.regions, response.replicas).map(region_message));
         messages.extend(
             response.backups.iter().flat_map(|known| backups::health_messages(known, response.now_ms)),
@@ -192,7 +205,7 @@ impl ViewModel {
             reported_by: response.node,
             health,
             messages,
-            oldest_scrub: damage::oldest_scrub(cluster.observed(), response.now_ms),
+            oldest_scrub,
             balance_notes: cluster.observed().values().flat_map(|it| &it.balance_notes).cloned().collect(),
             nodes,
             links,
@@ -226,6 +239,31 @@ impl ViewModel {
         self
     }
 
+    /// Adds a p99 that is far above its usual value. `history` must have recorded this model's response.
+    pub fn with_latency(mut self, history: &MetricsHistory) -> ViewModel {
+        let Some(spike) = latency_spike::find(history, self.now_ms) else { return self };
+        // Only now does a shared machine evidently do harm.
+        for message in self.messages.iter_mut().filter(|it| matches!(it.topic, Topic::Starved(_))) {
+            message.state = Severity::Warning;
+        }
+        self.add_messages(vec![spike]);
+        self
+    }
+
+    /// Adds findings. Each one replaces those with its topic.
+    pub fn add_messages(&mut self, mut messages: Vec<HealthMessage>) {
+        let older = std::mem::take(&mut self.messages).into_iter();
+        self.messages = older.filter(|old| messages.iter().all(|new| new.topic != old.topic)).collect();
+        self.messages.append(&mut messages);
+        self.messages.sort_by_key(HealthMessage::rank);
+    }
+
+    /// Says what is unknown, if the model comes from the members' own reports.
+    pub fn unknown(&self) -> Option<&'static str> {
+        let text = "the load, migrations, jobs and backups are unknown without the meta leader";
+        (!self.health.is_from_leader()).then_some(text)
+    }
+
     /// Adds the data jobs.
     pub fn with_jobs(mut self, jobs: Vec<JobView>) -> ViewModel {
         self.jobs = jobs.iter().filter(|job| job.is_unfinished()).cloned().collect();
@@ -243,22 +281,22 @@ impl ViewModel {
             jobs: &self.all_jobs,
             shard_jobs: &self.shard_jobs,
             events,
-            messages: &self.messages,
             notes: &self.balance_notes,
         });
         self
     }
 
-    /// The highest severity of all health messages.
+    /// The highest severity of the findings about the current state.
     pub fn state(&self) -> Severity {
-        self.messages.iter().map(|message| message.state).max().unwrap_or(Severity::Good)
+        let current = self.messages.iter().filter(|message| !message.is_standing_advice());
+        current.map(|message| message.state).max().unwrap_or(Severity::Good)
     }
 
     pub fn shard(&self, id: u64) -> Option<&ShardRow> {
         self.shards.iter().find(|shard| shard.view.id == id)
     }
 
-    /// The user shard with the most operations per second, unless all are idle.
+    /// The user shard with the highest load, unless all are idle.
     pub fn hottest_shard(&self) -> Option<&ShardRow> {
         let active = self.shards.iter().filter(|shard| shard.view.id != 0 && shard.operations_per_s > 0);
         active.max_by_key(|shard| shard.operations_per_s)
@@ -266,17 +304,6 @@ impl ViewModel {
 
     pub fn node(&self, id: u64) -> Option<&NodeRow> {
         self.nodes.iter().find(|node| node.view.id == id)
-    }
-
-    /// The messages of what is wrong with these nodes, except that they are down.
-    pub fn faults_of(&self, nodes: &[NodeId]) -> Vec<&HealthMessage> {
-        let is_fault = |problem: &&Problem| {
-            problem.kind != ProblemKind::NodeDown && nodes.iter().any(|node| problem.concerns(*node))
-        };
-        let is_lag =
-            |message: &&HealthMessage| matches!(message.topic, Topic::Lag(node) if nodes.contains(&node));
-        let problems = self.health.problems.iter().filter(is_fault).filter_map(Problem::message);
-        problems.chain(self.messages.iter().filter(is_lag)).collect()
     }
 
     /// The migrations in progress.
@@ -303,7 +330,7 @@ fn shards(
     let reports = response.nodes.iter().flat_map(|node| &node.replicas);
     let mut watermarks: HashMap<u64, u64> = HashMap::new();
     for report in reports.filter(|report| report.is_leader()) {
-        watermarks.insert(report.shard, nodenomad_model::clock::time::Timestamp(report.watermark).ms());
+        watermarks.insert(report.shard, Timestamp(report.watermark).ms());
     }
     let mut worst: HashMap<u64, (Severity, String)> = HashMap::new();
     for problem in problems {
@@ -459,7 +486,7 @@ impl NodeRow {
                 Topic::Disk(id),
                 Severity::Warning,
                 format!("{id}: disk {percent}% full"),
-                why.clone(),
+                "nomad kv du".to_owned(),
             );
         }
         if self.clock_ahead_ms.unsigned_abs() > CLOCK_OFFSET_WARNING_MS {
@@ -492,7 +519,7 @@ impl NodeRow {
         if let Some((far, ms)) = self.too_far() {
             let text =
                 format!("{id}: round trip to {far} is {ms} ms; leaders wait at most {HEARTBEAT_MAX_MS} ms");
-            add_message(Topic::RoundTrip(id), Severity::Warning, text, format!("nomad why node {far}"));
+            add_message(Topic::RoundTrip(id), Severity::Warning, text, "nomad node links".to_owned());
         }
         if view.state == NodeCondition::Draining {
             match view.shown_replicas() {
@@ -556,7 +583,6 @@ fn cluster_messages(health: &Health, nodes: &[NodeRow], shards: &[ShardRow]) -> 
     let is_time_ahead = ProblemKind::TimeAhead.count_in(&health.problems) > 0;
     let warnings = nodes.iter().flat_map(NodeRow::warnings);
     all.extend(warnings.filter(|warning| !(is_time_ahead && matches!(warning.topic, Topic::Clock(_)))));
-    all.extend(health.check_warnings.iter().cloned());
     // Group shards with the same problem. They usually share one cause, which a node's message reports.
     let mut same: BTreeMap<(std::cmp::Reverse<Severity>, &str), Vec<&ShardRow>> = BTreeMap::new();
     for shard in shards.iter().filter(|shard| shard.state > Severity::Busy) {

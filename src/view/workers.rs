@@ -84,6 +84,9 @@ impl WorkerView {
             // The records of the backups have more detail, and give their own warnings.
             ("backup schedule" | "backup log", _) => return None,
             ("schema", "lagging") => format!("the last change of {task} has not finished"),
+            ("feed", "lagging") => {
+                format!("{task} is at risk of breaking: its consumer is {duration} behind")
+            }
             (_, "lagging") => format!("{task} is {duration} behind"),
             (_, "retrying") if self.for_ms >= RETRY_WARNING_MS => {
                 format!("{task} has been failing on {node} for {duration}")

@@ -11,6 +11,7 @@ use nodenomad_net::identity::{Secrets, UserToken};
 use nodenomad_node::meta::metadata::MetadataBatch;
 use nodenomad_simulation::{World, for_seeds};
 use nodenomad_view::observation;
+use nodenomad_view::view_model::Topic;
 use prost::Message;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -58,8 +59,8 @@ fn a_token_in_use_is_reported_before_it_expires() {
         }
 
         let warnings = || async {
-            let health = observation::health(&client).await.unwrap();
-            health.check_warnings.iter().map(|warning| warning.text.clone()).collect::<Vec<_>>()
+            let all = observation::from_leader(&client).await.unwrap().messages.into_iter();
+            all.filter(|it| matches!(it.topic, Topic::Token(_))).map(|it| it.text).collect::<Vec<_>>()
         };
         world.until("the token is reported", LIMIT, || async { !warnings().await.is_empty() }).await;
         let is_healthy = || async { observation::health(&client).await.unwrap().healthy };

@@ -76,9 +76,16 @@ async fn diagnose_a_lost_majority() {
     let status = run(&cluster, "status --timeout 2s");
     assert!(status.code == 3 && status.text().contains("the members' own reports"), "{status:?}");
     assert!(hint(&status).contains("nomad recover"), "{status:?}");
+    assert!(status.text().contains("nomad why node n2"), "{status:?}");
+    let nodes = run(&cluster, "node ls --timeout 2s");
+    let is_unknown = |line: &str| line.starts_with("n2") && line.contains("silent") && line.contains('?');
+    assert!(nodes.code == 3 && nodes.text().lines().any(is_unknown), "{nodes:?}");
+    assert!(hint(&nodes).contains("nomad recover"), "{nodes:?}");
     let begin = Instant::now();
+    let why = succeeds(&cluster, "why node n2 --timeout 60s -o raw");
+    assert!(why.text().contains("no quorum") && why.text().contains("start n2"), "{why:?}");
     let doctor = run(&cluster, "doctor --timeout 60s");
-    assert!(begin.elapsed() < LIMIT, "doctor waited for a leader");
+    assert!(begin.elapsed() < LIMIT, "why or doctor waited for a leader");
     assert!(doctor.text().contains("nomad recover") && !doctor.text().contains("nomad status"), "{doctor:?}");
     for n in 1..3 {
         let name = format!("n{} ({})", n + 1, cluster.quic(n));

@@ -18,6 +18,8 @@ use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::BindError;
 use nodenomad_net::wire::{MapReply, StatusReply};
 use nodenomad_view::cluster::{Cluster, NodeView, ShardView};
+use nodenomad_view::observation::{self, LeaderWait, Observed};
+use nodenomad_view::view_model::HealthMessage;
 use tokio::time::Instant;
 
 use crate::cluster::context_file::{Context, refresh_endpoints, sdk_fields, write_with_sdk_fields};
@@ -126,23 +128,46 @@ pub async fn status(client: &Client) -> Result<StatusReply, Failure> {
     client.status().await.or_fail(|| "cannot get the status of the nodes".to_owned())
 }
 
-/// Fetches the current views of all shards.
+/// Fetches the current views of all shards. Fails without a quorum.
 pub async fn shards(client: &Client) -> Result<Vec<ShardView>, Failure> {
-    view(client, |cluster| cluster.shards()).await
+    let Layout { shards, outage, .. } = layout(client).await?;
+    require_quorum(outage.as_ref()).map(|()| shards)
 }
 
-/// Fetches the current views of all members.
-pub async fn nodes(client: &Client) -> Result<Vec<NodeView>, Failure> {
-    view(client, |cluster| cluster.nodes()).await
+/// The nodes and shards, from the same reports as `status`.
+pub struct Layout {
+    pub nodes: Vec<NodeView>,
+    pub shards: Vec<ShardView>,
+    /// Why they come from the members' own reports, if they do.
+    pub outage: Option<HealthMessage>,
 }
 
-/// Builds a view from the same reports and observations as `status`.
-async fn view<T>(client: &Client, build: fn(&Cluster<'_>) -> T) -> Result<T, Failure> {
-    let (status, details) =
-        client.status_with_details().await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
-    let map = map(client).await?;
-    let cluster = Cluster::new(&map, &status).with_evidence(&details.evidence);
-    Ok(build(&cluster))
+pub async fn layout(client: &Client) -> Result<Layout, Failure> {
+    let what = || "cannot get the status of the nodes".to_owned();
+    let leader = Box::pin(client.status_with_details());
+    match observation::observe(client, LeaderWait::UntilTimeout, leader).await.or_fail(what)? {
+        Observed::Leader((status, details)) => {
+            let map = map(client).await?;
+            let cluster = Cluster::new(&map, &status).with_evidence(&details.evidence);
+            let shards = cluster.shards();
+            Ok(Layout { nodes: cluster.nodes_with(&shards), shards, outage: None })
+        }
+        Observed::Members(probe) => {
+            let model = observation::from_members(client, probe, None).or_fail(what)?;
+            Ok(Layout {
+                nodes: model.nodes.into_iter().map(|row| row.view).collect(),
+                shards: model.shards.into_iter().map(|row| row.view).collect(),
+                outage: model.messages.into_iter().next(),
+            })
+        }
+    }
+}
+
+/// Ends a command that has shown the members' own reports, so that a script does not rely on them.
+pub fn require_quorum(outage: Option<&HealthMessage>) -> Result<(), Failure> {
+    let Some(outage) = outage else { return Ok(()) };
+    let failure = Failure::new(Exit::Unreachable, "cannot get the status from the meta leader");
+    Err(failure.because(outage.text.clone()).hint(outage.hint.clone()))
 }
 
 /// Returns the members' addresses, ordered by node ID.

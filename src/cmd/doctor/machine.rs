@@ -10,7 +10,7 @@ use nodenomad_tui::theme::Severity;
 use nodenomad_view::humanize;
 use tokio::time::Instant;
 
-use super::Finding;
+use super::{Finding, local};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 
@@ -37,7 +37,7 @@ fn files() -> Option<Finding> {
     Some(match limit < FILES_MIN {
         true => {
             let text = format!("the open file limit is {limit}; a node needs at least {FILES_MIN}");
-            Finding::new(
+            local(
                 Severity::Warning,
                 text,
                 format!(
@@ -45,9 +45,7 @@ fn files() -> Option<Finding> {
                 ),
             )
         }
-        false => {
-            Finding::new(Severity::Good, format!("the open file limit is {}", humanize::count(limit)), "")
-        }
+        false => local(Severity::Good, format!("the open file limit is {}", humanize::count(limit)), ""),
     })
 }
 
@@ -60,7 +58,7 @@ fn buffers(name: &str) -> Option<Finding> {
             humanize::size(limit),
             humanize::size(BUFFER_BYTES)
         );
-        Finding::new(Severity::Busy, text, format!("sysctl -w net.core.{name}={BUFFER_BYTES}"))
+        local(Severity::Busy, text, format!("sysctl -w net.core.{name}={BUFFER_BYTES}"))
     })
 }
 
@@ -78,7 +76,7 @@ fn disk(folder: &Path) -> Finding {
         Err(error) => {
             let failure = Failure::new(Exit::Unreachable, "").caused_by(&error);
             let text = format!("cannot write to {}: {}", folder.display(), failure.because.join(": "));
-            Finding::new(Severity::Bad, text, "nomad doctor --data DIR, with a node's data directory")
+            local(Severity::Bad, text, "nomad doctor --data DIR, with a node's data directory")
         }
         Ok(took) => {
             let text = format!(
@@ -87,12 +85,12 @@ fn disk(folder: &Path) -> Finding {
                 folder.display()
             );
             match took > SYNC_SLOW {
-                true => Finding::new(
+                true => local(
                     Severity::Warning,
                     text + ": every write waits for an fsync",
                     "use a faster disk for --data",
                 ),
-                false => Finding::new(Severity::Good, text, ""),
+                false => local(Severity::Good, text, ""),
             }
         }
     }

@@ -8,7 +8,8 @@ mod links;
 use clap::Subcommand;
 
 use crate::cluster::global::Global;
-use crate::cluster::session;
+use crate::cluster::node_arg::NodeArg;
+use crate::cluster::session::{self, Layout};
 use crate::input::watch_args::WatchArgs;
 use crate::migrate::plan;
 use crate::output::exit::Exit;
@@ -31,8 +32,8 @@ pub enum Node {
     Ls(WatchArgs),
     /// Show the details of one node
     Show {
-        /// Node ID, as shown by `node ls`
-        id: NodeId,
+        /// Node ID, name or address, as shown by `node ls`
+        id: NodeArg,
         #[command(flatten)]
         watch: WatchArgs,
     },
@@ -40,12 +41,14 @@ pub enum Node {
     ///
     /// Asks each node directly, so it works without a quorum. Exits with code 1 unless all links are up. With more than
     /// ten nodes, each node's links are summarized; -o json lists all of them.
+    #[command(add = crate::input::effect::ReadOnly)]
     Links(WatchArgs),
     /// Check whether nodes can stop without making a shard unavailable
     ///
     /// Asks every member for new evidence. Each shard on the nodes must keep a majority of voters that work, have
     /// caught up and reach each other. Otherwise the command names the shards and exits with code 1. The result
     /// reserves nothing, so stop the nodes right away.
+    #[command(add = crate::input::effect::ReadOnly)]
     CanStop(can_stop::CanStop),
     /// Change the labels by which classes select nodes
     ///
@@ -57,8 +60,8 @@ pub enum Node {
     /// The node stays a member until it is removed, but receives no new replicas. Follow the migrations with
     /// nomad migrate ls.
     Drain {
-        /// Node ID, as shown by `node ls`
-        id: NodeId,
+        /// Node ID, name or address, as shown by `node ls`
+        id: NodeArg,
         /// Show progress and wait until the node is empty
         #[arg(long)]
         wait: bool,
@@ -73,16 +76,16 @@ pub enum Node {
     ///
     /// Replicas that have already moved stay where they are until the cluster is rebalanced.
     Undrain {
-        /// Node ID, as shown by `node ls`
-        id: NodeId,
+        /// Node ID, name or address, as shown by `node ls`
+        id: NodeArg,
     },
     /// Remove a node from the cluster permanently
     ///
     /// Its ID is never reused. Drain the node first, unless it has failed. The replicas of a failed node are
     /// rebuilt from the other nodes.
     Remove {
-        /// Node ID, as shown by `node ls`
-        id: NodeId,
+        /// Node ID, name or address, as shown by `node ls`
+        id: NodeArg,
         /// Remove the node even if it still holds replicas or undelivered writes
         #[arg(long)]
         force: bool,
@@ -99,18 +102,23 @@ impl Node {
         let client = session::connect(global).await?;
         match self {
             Node::Ls(watch) => watch.show(&ui, async |ui| list(ui, &client).await).await,
-            Node::Show { id, watch } => watch.show(&ui, async |ui| show(ui, &client, id).await).await,
+            Node::Show { id, watch } => {
+                let id = id.id(&client).await?;
+                watch.show(&ui, async |ui| show(ui, &client, id).await).await
+            }
             Node::Links(watch) => watch.show(&ui, async |ui| links::show(ui, &client).await).await,
             Node::CanStop(can_stop) => can_stop.run(&ui, &client).await,
             Node::Label(label) => label.run(&ui, &client).await,
             Node::Drain { id, wait, force, dry_run } => {
-                drain(&ui, &client, id, Options { force, dry_run }, wait).await
+                drain(&ui, &client, id.id(&client).await?, Options { force, dry_run }, wait).await
             }
             Node::Undrain { id } => {
-                ui.report(nodes::undrain(&client, id, Options::default()).await?);
+                ui.report(nodes::undrain(&client, id.id(&client).await?, Options::default()).await?);
                 Ok(Exit::Done)
             }
-            Node::Remove { id, force, dry_run } => remove(&ui, &client, id, Options { force, dry_run }).await,
+            Node::Remove { id, force, dry_run } => {
+                remove(&ui, &client, id.id(&client).await?, Options { force, dry_run }).await
+            }
         }
     }
 }
@@ -119,28 +127,34 @@ impl Node {
 const REGION_COLUMN: usize = 2;
 
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
-    let nodes = session::nodes(client).await?;
+    let Layout { nodes, outage, .. } = session::layout(client).await?;
     let has_regions = nodes.iter().any(|node| node.region.is_some());
     let mut header =
-        vec!["ID", "ADDR", "ZONE", "STATE", ">LEADERS", ">REPLICAS", ">SIZE", ">FREE", "VERSION"];
+        vec!["ID", "ADDR", "ZONE", "STATE", ">LEADERS", ">REPLICAS", ">SIZE", ">FREE", "VERSION", "NAME"];
     if has_regions {
         header.insert(REGION_COLUMN, "REGION");
     }
     let has_labels = nodes.iter().any(|node| !node.labels.is_empty());
     header.extend(has_labels.then_some("LABELS"));
+    // In a narrow terminal, a version that all nodes share makes room for the names.
+    let is_narrow = ui.columns().is_some_and(|columns| columns < 100);
+    let hides_version = is_narrow && nodes.iter().all(|node| node.version == nodes[0].version);
+    let hidden = header.iter().position(|title| hides_version && *title == "VERSION");
+    header.retain(|title| !hides_version || *title != "VERSION");
     let cells = |node: &NodeView| {
-        row(node, has_regions).into_iter().chain(has_labels.then(|| labels(node))).collect()
+        let cells = row(node, has_regions).into_iter().chain(has_labels.then(|| labels(node)));
+        cells.enumerate().filter(|(at, _)| Some(*at) != hidden).map(|(_, cell)| cell).collect()
     };
     ui.list(&nodes, &header, cells, |node| node.id.to_string())?;
-    Ok(Exit::Done)
+    session::require_quorum(outage.as_ref()).map(|()| Exit::Done)
 }
 
 async fn show(ui: &Ui, client: &Client, id: NodeId) -> CommandResult {
-    let nodes = session::nodes(client).await?;
+    let Layout { nodes, outage, .. } = session::layout(client).await?;
     let none = || Failure::new(Exit::No, format!("node {id} does not exist")).hint("nomad node ls");
     let node = nodes.iter().find(|node| node.id == id.0).ok_or_else(none)?;
     ui.show(node, || page(node), || node.id.to_string())?;
-    Ok(Exit::Done)
+    session::require_quorum(outage.as_ref()).map(|()| Exit::Done)
 }
 
 async fn drain(ui: &Ui, client: &Client, node: NodeId, options: Options, wait: bool) -> CommandResult {
@@ -200,14 +214,20 @@ fn row(node: &NodeView, has_regions: bool) -> Vec<String> {
         if node.address_failure.is_some() { "bad addr".to_owned() } else { node.state.to_string() },
         node.leaders.to_string(),
         node.shown_replicas().to_string(),
-        format::size(node.bytes),
+        reported(node, format::size(node.bytes)),
         free_space(node),
-        node.version.clone(),
+        reported(node, node.version.clone()),
+        node.name.clone(),
     ];
     if has_regions {
         cells.insert(REGION_COLUMN, node.region.clone().unwrap_or_else(|| "-".to_owned()));
     }
     cells
+}
+
+/// Marks a figure as unknown if there is no report of the node.
+fn reported(node: &NodeView, figure: String) -> String {
+    if node.has_report() { figure } else { "?".to_owned() }
 }
 
 fn page(node: &NodeView) -> String {
@@ -217,8 +237,8 @@ fn page(node: &NodeView) -> String {
             (counted(redis.commands, "command", "commands"), counted(redis.errors, "error", "errors"));
         format!("{}, {connections}; {commands}, {errors}", redis.addr)
     });
-    let mut rows =
-        vec![("node", NodeId(node.id).to_string()), ("addr", node.addr.clone()), ("http", node.http.clone())];
+    let mut rows = vec![("node", NodeId(node.id).to_string()), ("name", node.name.clone())];
+    rows.extend([("addr", node.addr.clone()), ("http", node.http.clone())]);
     rows.extend(node.region.clone().map(|region| ("region", region)));
     rows.push(("zone", zone(node)));
     rows.extend((!node.labels.is_empty()).then(|| ("labels", labels(node))));
@@ -227,18 +247,25 @@ fn page(node: &NodeView) -> String {
         ("state", node.state.to_string()),
         (
             "last seen",
-            node.silent_ms.map_or("never".to_owned(), |ms| format!("{} ago", format::format_duration(ms))),
+            node.silent_ms.map_or("?".to_owned(), |ms| format!("{} ago", format::format_duration(ms))),
         ),
-        ("uptime", format::format_duration(node.uptime_ms)),
-        ("version", node.version.clone()),
+        ("uptime", reported(node, format::format_duration(node.uptime_ms))),
+        ("version", reported(node, node.version.clone())),
         ("leaders", node.leaders.to_string()),
         ("replicas", node.shown_replicas().to_string()),
-        ("size", format::size(node.bytes)),
-        ("log", format::size(node.wal_bytes)),
-        ("memtable", format::size(node.memtable_bytes)),
+        ("size", reported(node, format::size(node.bytes))),
+        ("log", reported(node, format::size(node.wal_bytes))),
+        ("memtable", reported(node, format::size(node.memtable_bytes))),
         (
             "disk",
-            format!("{} free, {} reserved", format::size(node.free_bytes), format::size(node.reserve_bytes)),
+            reported(
+                node,
+                format!(
+                    "{} free, {} reserved",
+                    format::size(node.free_bytes),
+                    format::size(node.reserve_bytes)
+                ),
+            ),
         ),
     ]);
     if let Some(failure) = &node.address_failure {

@@ -14,7 +14,8 @@ use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::poll;
-use crate::cluster::session::{self, shards};
+use crate::cluster::node_arg::NodeArg;
+use crate::cluster::session::{self, Layout, shards};
 use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
@@ -57,7 +58,7 @@ pub enum Shard {
         id: ShardId,
         /// Node that should lead the shard, as shown by `node ls`
         #[arg(long, value_name = "NODE")]
-        to: NodeId,
+        to: NodeArg,
         /// Check and describe the transfer without making it
         #[arg(long)]
         dry_run: bool,
@@ -98,6 +99,7 @@ pub enum Shard {
         #[arg(value_name = "SHARD")]
         ids: Vec<ShardId>,
     },
+    #[command(add = crate::input::effect::ReadOnly)]
     Recover(recover::Recover),
 }
 
@@ -116,8 +118,10 @@ impl Shard {
         let ui = global.ui();
         let client = session::connect(global).await?;
         match self {
-            Shard::Lead { id, to, dry_run: true } => preview::lead(&ui, &client, id, to).await,
-            Shard::Lead { id, to, .. } => lead(&ui, &client, id, to).await,
+            Shard::Lead { id, to, dry_run: true } => {
+                preview::lead(&ui, &client, id, to.id(&client).await?).await
+            }
+            Shard::Lead { id, to, .. } => lead(&ui, &client, id, to.id(&client).await?).await,
             Shard::Split { id, at, dry_run: true } => preview::split(&ui, &client, id, at).await,
             Shard::Split { id, at, .. } => split::split(&ui, &client, id, at).await,
             Shard::Merge { id } => merge::merge(&ui, &client, id).await,
@@ -131,16 +135,17 @@ impl Shard {
 
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
     let header = [">ID", "START", "END", ">EPOCH", "LEADER", "REPLICAS", ">~KEYS", ">~SIZE"];
-    ui.list(&shards(client).await?, &header, row, |shard| shard.id.to_string())?;
-    Ok(Exit::Done)
+    let Layout { shards, outage, .. } = session::layout(client).await?;
+    ui.list(&shards, &header, row, |shard| shard.id.to_string())?;
+    session::require_quorum(outage.as_ref()).map(|()| Exit::Done)
 }
 
 async fn show(ui: &Ui, client: &Client, id: ShardId) -> CommandResult {
-    let shards = shards(client).await?;
+    let Layout { shards, outage, .. } = session::layout(client).await?;
     let none = || Failure::new(Exit::No, format!("shard {id} does not exist")).hint("nomad shard ls");
     let shard = shards.iter().find(|shard| shard.id == id.0).ok_or_else(none)?;
     ui.show(shard, || page(shard, ui.columns()), || shard.id.to_string())?;
-    Ok(Exit::Done)
+    session::require_quorum(outage.as_ref()).map(|()| Exit::Done)
 }
 
 /// Fetches the record of the shard's running job, if there is one.

@@ -25,6 +25,7 @@ use nodenomad_machine::disk::real::is_in_use;
 use nodenomad_model::metadata::access::ADMIN;
 use nodenomad_model::wording::counted;
 use nodenomad_view::cluster::problems::ProblemKind;
+use nodenomad_view::observation;
 
 use crate::cluster::context_file::{Context, Contexts};
 use crate::cluster::global::Global;
@@ -38,7 +39,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, program_name};
-use crate::status;
 
 /// The maximum number of nodes in a local cluster.
 pub const NODES_MAX: u64 = 9;
@@ -279,7 +279,7 @@ async fn start(
 /// Waits until the shards have their voters. Until then, the first node alone acknowledges writes.
 async fn wait_until_replicated(ui: &Ui, client: &Client, nodes: usize) {
     let replicated = || async {
-        status::health(client).await.ok().filter(|health| {
+        observation::health(client).await.ok().filter(|health| {
             health.nodes >= nodes as u64
                 && health.problems.iter().all(|it| it.kind == ProblemKind::HistoryCut)
         })

@@ -126,12 +126,13 @@ impl From<TimeSlot> for Load {
 #[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "Cluster",
     responses((status = 200, description = "The cluster's health", body = ClusterHealth)))]
 pub async fn get(call: Call, _: NoQuery, state: SharedState) -> Result<Json<ClusterHealth>, Problem> {
-    let seen = state.observer.observe(&call).await?;
-    Ok(Json(summarize(&call, &state, &seen).await))
+    let mut seen = state.observer.observe(&call).await?;
+    Ok(Json(summarize(&call, &state, &mut seen).await))
 }
 
 #[compile_once]
-pub async fn summarize(call: &Call, state: &OperatorState, seen: &Observation) -> ClusterHealth {
+pub async fn summarize(call: &Call, state: &OperatorState, seen: &mut Observation) -> ClusterHealth {
+    state.capacity.inspect(call, &mut seen.model).await;
     let (model, health, quorum) = (&seen.model, &seen.model.health, seen.has_quorum());
     let mut rebuild_after_ms = None;
     if quorum
@@ -140,8 +141,7 @@ pub async fn summarize(call: &Call, state: &OperatorState, seen: &Observation) -
     {
         rebuild_after_ms = Some(settings.silent_after_ms);
     }
-    let advice = if quorum { state.capacity.advise(call, model).await } else { Vec::new() };
-    let problems = state.outlook.lock().problems(seen, &advice, rebuild_after_ms);
+    let problems = state.outlook.lock().problems(seen, rebuild_after_ms);
     let is_note = |message: &&HealthMessage| {
         Severity::from(message.state) == Severity::Good && (quorum || message.topic != Topic::Summary)
     };

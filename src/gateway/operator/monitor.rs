@@ -155,8 +155,8 @@ pub async fn get(
 }
 
 pub async fn update(call: &Call, state: &OperatorState, cursor: &str) -> Result<Update, Problem> {
-    let seen = state.observer.observe(call).await?;
-    let cluster = health::summarize(call, state, &seen).await;
+    let mut seen = state.observer.observe(call).await?;
+    let cluster = health::summarize(call, state, &mut seen).await;
     let (known, model) = (Cursor::parse(cursor), &seen.model);
     let mut shards: Vec<ShardSummary> = model.shards.iter().map(ShardSummary::from).collect();
     let (rows, is_delta) = state.shard_tables.lock().retain_changed(&mut shards, known.rows);

@@ -67,13 +67,12 @@ impl Observer {
         let map = response.map.take().map(Arc::new).or(known).unwrap_or_default();
         *self.map.lock() = Some(map.clone());
         *self.replicas.lock() = Some(response.replicas);
-        {
-            // Concurrent requests can finish out of order.
-            let mut history = self.history.lock();
-            if response.term >= history.position().0 {
-                history.record(&response);
-            }
+        let model = ViewModel::with_details(&map, &response, &details);
+        // Concurrent requests can finish out of order.
+        let mut history = self.history.lock();
+        if response.term >= history.position().0 {
+            history.record(&response);
         }
-        Ok(ViewModel::with_details(&map, &response, &details))
+        Ok(model.with_latency(&history))
     }
 }

@@ -55,22 +55,17 @@ pub struct Outlook {
 
 impl Outlook {
     /// Returns the problems, worst first. `rebuild_after_ms` is the setting `silent_after_ms`, if it is known.
-    pub fn problems(
-        &mut self,
-        seen: &Observation,
-        advice: &[HealthMessage],
-        rebuild_after_ms: Option<u64>,
-    ) -> Vec<HealthProblem> {
+    pub fn problems(&mut self, seen: &Observation, rebuild_after_ms: Option<u64>) -> Vec<HealthProblem> {
         let model = &seen.model;
         self.track_disks(model);
         let is_problem = |message: &&HealthMessage| {
             Severity::from(message.state) > Severity::Good && message.topic != Topic::Summary
+                // A cluster without a backup, or without users, must be able to have no problems.
+                && !message.is_standing_advice()
         };
-        let mut messages: Vec<&HealthMessage> =
-            model.messages.iter().chain(advice).filter(is_problem).collect();
-        messages.sort_by_key(|message| std::cmp::Reverse(message.state));
+        let messages = model.messages.iter().filter(is_problem);
         let mut problems: Vec<HealthProblem> =
-            messages.into_iter().map(|message| self.problem(model, message, rebuild_after_ms)).collect();
+            messages.map(|message| self.problem(model, message, rebuild_after_ms)).collect();
         let is_continuous = model.now_ms.saturating_sub(self.observed_ms) <= GAP_MAX_MS;
         for problem in &mut problems {
             let remembered = self.since_ms.get(&problem.id).copied().unwrap_or(Some(model.now_ms));
@@ -113,7 +108,7 @@ impl Outlook {
                 ..plain(format!("{id}/{what}"))
             };
         match &message.topic {
-            Topic::Quorum => outage(model, plain("quorum".to_owned())),
+            Topic::Quorum | Topic::OutOfReach => outage(model, plain("quorum".to_owned())),
             Topic::Down(id) => HealthProblem {
                 since_ms: silent_since_ms(model, id.0),
                 ..of_node(id, "down", &|node| rebuild_forecast(model, node, rebuild_ms?))
@@ -151,7 +146,22 @@ impl Outlook {
             }
             Topic::HistoryCut(id) => plain(format!("history-cuts/{id}")),
             Topic::NodeCount => plain("capacity/nodes".to_owned()),
-            Topic::Balance(id) => of_node(id, "balance", &|_| None),
+            Topic::Balance(id) => {
+                HealthProblem { nodes: vec![NodeName(id.0)], ..plain(format!("capacity/balance/{id}")) }
+            }
+            Topic::Starved(nodes) => HealthProblem {
+                nodes: nodes.iter().map(|id| NodeName(id.0)).collect(),
+                ..plain("capacity/processors".to_owned())
+            },
+            Topic::Contention(id) => plain(format!("capacity/contention/{id}")),
+            Topic::OldLock(id) => {
+                HealthProblem { shards: vec![ShardName(id.0)], ..plain(format!("{id}/lock")) }
+            }
+            Topic::ShardQuorum => plain("shards/quorum".to_owned()),
+            Topic::TwoNodes => plain("two-nodes".to_owned()),
+            Topic::Latency => plain("latency".to_owned()),
+            Topic::DeadLetters => plain("dead-letters".to_owned()),
+            Topic::Placement(n) => plain(format!("placement/{n}")),
             Topic::HotShard(id) => {
                 HealthProblem { shards: vec![ShardName(id.0)], ..plain(format!("capacity/{id}")) }
             }
@@ -159,7 +169,9 @@ impl Outlook {
                 HealthProblem { shards: vec![ShardName(id.0)], ..plain(format!("{id}/stalled-job")) }
             }
             // The schedule and the log can fail at the same time, and their commands tell them apart.
-            Topic::Backups | Topic::Summary => plain(message.hint.replace("nomad ", "").replace(' ', "/")),
+            Topic::Backups | Topic::Summary | Topic::NoBackup | Topic::Permissions | Topic::Local => {
+                plain(message.hint.replace("nomad ", "").replace(' ', "/"))
+            }
         }
     }
 
@@ -246,7 +258,7 @@ mod tests {
     #[test]
     fn silent_node_has_a_start_time_and_a_forecast() {
         let silent = |nodes| cluster(nodes, 2, |response| response.nodes[1].silent_ms = 7_000);
-        let problems = Outlook::default().problems(&silent(4), &[], Some(307_000));
+        let problems = Outlook::default().problems(&silent(4), Some(307_000));
         assert_eq!((problems[0].id.as_str(), problems[0].since_ms), ("n2/down", Some(NOW_MS - 7_000)));
         assert_eq!(problems[0].forecast.as_deref(), Some("its replicas are rebuilt on other nodes in 5m"));
         assert_eq!(
@@ -254,7 +266,7 @@ mod tests {
             (&[NodeName(2)][..], Some(NOW_MS - 7_000))
         );
         assert_eq!(problems[1].forecast.as_deref(), Some("one more failure makes these keys unavailable"));
-        let without_spare = Outlook::default().problems(&silent(3), &[], Some(307_000));
+        let without_spare = Outlook::default().problems(&silent(3), Some(307_000));
         assert!(without_spare[0].forecast.as_ref().unwrap().contains("a node is added"));
     }
 
@@ -267,11 +279,11 @@ mod tests {
             })
         };
         let mut outlook = Outlook::default();
-        assert_eq!(outlook.problems(&at(0, 10), &[], None)[0].since_ms, None);
-        assert!(outlook.problems(&at(1_000, 20), &[], None).is_empty());
-        assert_eq!(outlook.problems(&at(2_000, 12), &[], None)[0].since_ms, Some(NOW_MS + 2_000));
-        assert_eq!(outlook.problems(&at(3_000, 11), &[], None)[0].since_ms, Some(NOW_MS + 2_000));
-        let later = outlook.problems(&at(601_000, 10), &[], None).remove(0);
+        assert_eq!(outlook.problems(&at(0, 10), None)[0].since_ms, None);
+        assert!(outlook.problems(&at(1_000, 20), None).is_empty());
+        assert_eq!(outlook.problems(&at(2_000, 12), None)[0].since_ms, Some(NOW_MS + 2_000));
+        assert_eq!(outlook.problems(&at(3_000, 11), None)[0].since_ms, Some(NOW_MS + 2_000));
+        let later = outlook.problems(&at(601_000, 10), None).remove(0);
         assert_eq!(later.since_ms, None, "the problem may have ended during the pause");
         assert_eq!(later.forecast.unwrap(), "at the rate of the last 10m, the disk is full in 10m");
     }

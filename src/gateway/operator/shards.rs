@@ -37,6 +37,7 @@ pub struct Shard {
     pub bytes: u64,
     /// The estimated number of keys.
     pub keys: u64,
+    /// The load, in single-key requests per second. A scan or a large write counts as several.
     pub operations_per_s: u64,
     pub p99_us: u64,
     pub replicas: Vec<Replica>,

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::admin::{ForCaller, missing};
+use super::capacity::is_readable;
 use super::state::SharedState;
 use super::values::{MigrationName, NodeName, ShardName};
 
@@ -70,7 +71,8 @@ pub async fn get(
         query.txn.map(Subject::Transaction),
     ];
     if subjects.iter().all(Option::is_none) {
-        let seen = state.observer.observe(&call).await?;
+        let mut seen = state.observer.observe(&call).await?;
+        state.capacity.inspect(&call, &mut seen.model).await;
         let messages = seen.model.messages.into_iter().map(|message| message.text);
         return Ok(Json(Explanation { sentences: messages.collect() }));
     }
@@ -82,7 +84,7 @@ pub async fn get(
 }
 
 pub async fn explain(call: &Call, subject: Subject) -> Result<Vec<String>, Problem> {
-    let ask = |object| why::explain(call.client(), object);
+    let ask = |object| why::explain_with_keys(call.client(), object, move |key| is_readable(call, key));
     match subject {
         Subject::Shard(id) => ask(Object::Shard(id.0)).await.for_caller(call),
         Subject::Node(id) => ask(Object::Node(id.0)).await.for_caller(call),

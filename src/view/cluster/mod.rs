@@ -74,6 +74,8 @@ pub struct ReplicaView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct NodeView {
     pub id: u64,
+    /// Unique among the members; see [`super::node_names`].
+    pub name: String,
     pub addr: String,
     /// Why no peer reaches the node at `addr`. Absent unless that is the case.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -132,9 +134,6 @@ pub struct Health {
     /// Why the cluster is not healthy.
     #[serde(skip)]
     pub problems: Vec<Problem>,
-    /// The findings of the nodes' own checks that do not affect `healthy`, and the tokens that expire soon.
-    #[serde(skip)]
-    pub check_warnings: Vec<HealthMessage>,
     pub nodes: u64,
     pub nodes_up: u64,
     pub shards: u64,
@@ -245,7 +244,8 @@ impl<'a> Cluster<'a> {
     pub fn nodes_with(&self, shards: &[ShardView]) -> Vec<NodeView> {
         let counts = ReplicaCounts::of(shards);
         let present = self.map.nodes.iter().filter(|node| node.state != NodeState::Left.name());
-        let mut nodes: Vec<NodeView> = present.map(|node| self.node(node, &counts)).collect();
+        let names = super::node_names::all(self.map);
+        let mut nodes: Vec<NodeView> = present.map(|node| self.node(node, &names[&node.node], &counts)).collect();
         nodes.sort_by_key(|node| node.id);
         nodes
     }
@@ -268,8 +268,6 @@ impl<'a> Cluster<'a> {
         let problems = problems::find(evidence);
         let full_disks = problems.iter().filter(|problem| problem.kind == ProblemKind::DiskFull);
         let full_disks = full_disks.filter_map(Problem::node).map(|node| node.0).collect();
-        let mut check_warnings = problems::checks::warnings(evidence.observed.values().copied());
-        check_warnings.extend(problems::tokens::warnings(evidence.observed.values().copied()));
         Health {
             cluster_id: self.map.cluster_id.clone(),
             healthy: !nodes.is_empty() && problems.is_empty(),
@@ -280,7 +278,6 @@ impl<'a> Cluster<'a> {
             leaderless: ProblemKind::ShardWithoutLeader.count_in(&problems),
             under_replicated: ProblemKind::ShardUnderReplicated.count_in(&problems),
             problems,
-            check_warnings,
             map_epoch: self.map.version,
             regions: regions(nodes, shards),
             classes: classes::views(self.map, &self.nodes_up()),
@@ -403,7 +400,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn node(&self, record: &NodeRecord, counts: &ReplicaCounts) -> NodeView {
+    fn node(&self, record: &NodeRecord, name: &str, counts: &ReplicaCounts) -> NodeView {
         let status = self.statuses.get(&record.node);
         let state = match status {
             Some(status) if self.is_up(record.node) => match status.condition() {
@@ -419,6 +416,7 @@ impl<'a> Cluster<'a> {
         let replicas = counts.replicas.get(&record.node).copied().unwrap_or(0);
         NodeView {
             id: record.node,
+            name: name.to_owned(),
             addr: record.quic.clone(),
             address_failure: observed.and_then(unreachable_address).map(|address| address.failure.clone()),
             http: record.http.clone(),
@@ -509,6 +507,11 @@ impl NodeView {
     /// The number of replicas in tables and messages, which is 0 for a drained node.
     pub fn shown_replicas(&self) -> u64 {
         self.replicas_to_drain.unwrap_or(self.replicas)
+    }
+
+    /// Whether a report of the node is known. Otherwise its sizes, version and uptime are unknown.
+    pub fn has_report(&self) -> bool {
+        self.silent_ms.is_some()
     }
 
     /// Whether the node is serving requests.

@@ -17,6 +17,8 @@ use nodenomad_simulation::log_capture::LogCapture;
 use nodenomad_simulation::{World, for_seeds};
 use nodenomad_view::cluster::problems::ProblemKind;
 use nodenomad_view::observation;
+use nodenomad_view::severity::Severity;
+use nodenomad_view::view_model::Topic;
 use tokio::time::sleep;
 
 use super::fleet::{A, B, C, FOUNDERS, Fleet, QUIET_TIME, name, secret_file};
@@ -60,9 +62,10 @@ fn watch_neighbors(world: &World, n: usize, neighbors: Neighbors) {
 
 /// Returns the kinds of the cluster's problems, and the texts of its warnings.
 async fn findings(client: &Client) -> (Vec<ProblemKind>, Vec<String>) {
-    let health = observation::health(client).await.unwrap();
-    let kinds = health.problems.iter().map(|problem| problem.kind).collect();
-    (kinds, health.check_warnings.into_iter().map(|message| message.text).collect())
+    let model = observation::model(client, observation::LeaderWait::UntilTimeout).await.unwrap();
+    let kinds = model.health.problems.iter().map(|problem| problem.kind).collect();
+    let checks = model.messages.into_iter().filter(|it| matches!(it.topic, Topic::Check(..)));
+    (kinds, checks.filter(|it| it.state == Severity::Warning).map(|it| it.text).collect())
 }
 
 #[test]

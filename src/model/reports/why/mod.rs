@@ -28,6 +28,9 @@ use crate::wording::counted;
 /// Maximum number of migrations, and of the planner's notes, that are listed individually.
 const NAMED_MAX: usize = 8;
 
+/// The last sentence about a shard that the planner leaves as it is. Internal to the server.
+pub const NO_CHANGE: &str = "No change is needed.";
+
 const REBALANCING_DISABLED: &str =
     "it is not being rebalanced, because `rebalance` is 0: nomad config set rebalance 1";
 
@@ -91,7 +94,7 @@ impl ClusterFacts<'_> {
         };
         changes.extend(describe_notes(notes, |note| note.shard == Some(id)));
         if changes.is_empty() {
-            changes.push("No change is needed.".to_owned());
+            changes.push(NO_CHANGE.to_owned());
         }
         sentences.extend(changes);
         Some(sentences)

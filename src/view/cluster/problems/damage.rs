@@ -10,7 +10,7 @@ use super::{Evidence, Problem, ProblemKind, Subject};
 use crate::cluster::ShardView;
 use crate::escape;
 use crate::humanize::short_duration;
-use crate::message::{HealthMessage, REPAIRING, Topic};
+use crate::message::{HealthMessage, Topic};
 use crate::severity::Severity;
 
 /// Up to this many shards are named in a message. More are only counted.
@@ -76,7 +76,7 @@ fn problem(node: NodeId, prospect: Prospect, shards: &BTreeSet<u64>) -> Problem 
             "the repair needs a quorum of the others",
             format!("nomad shard show {first}; start the missing nodes, or give the shard three replicas"),
         ),
-        Prospect::Repairing => (REPAIRING, "it is being repaired", format!("nomad why shard {first}")),
+        Prospect::Repairing => ("repairing", "it is being repaired", format!("nomad why shard {first}")),
     };
     let severity = if prospect == Prospect::Repairing { Severity::Warning } else { Severity::Bad };
     let text = format!("{node}: damage in {}; {state}", names(shards));

@@ -18,6 +18,8 @@ pub(crate) mod damage;
 
 pub(crate) mod tokens;
 
+pub(crate) mod starved;
+
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::{NodeId, ShardId};
@@ -188,9 +190,9 @@ fn disk_full(node: &NodeView) -> Option<Problem> {
             "enlarge the disk, or delete keys; the log takes {}, and shrinks after a flush",
             size(node.wal_bytes)
         ),
-        false => "enlarge the disk, or delete keys".to_owned(),
+        false => "delete keys, or enlarge the disk".to_owned(),
     };
-    let message = HealthMessage::new(Topic::Disk(id), Severity::Bad, text, hint);
+    let message = HealthMessage::new(Topic::Disk(id), Severity::Bad, text, format!("nomad kv du; {hint}"));
     Some(Problem { kind: ProblemKind::DiskFull, subject: Subject::Node(id, message) })
 }
 

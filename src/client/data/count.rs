@@ -60,7 +60,7 @@ async fn count_with(client: &Client, range: KeyRange, options: ReadOptions) -> R
 }
 
 /// Divides a range at the boundaries of the cached shard map. The result covers the range even if the map is stale.
-fn by_shard(client: &Client, mut range: KeyRange) -> Vec<KeyRange> {
+pub(super) fn by_shard(client: &Client, mut range: KeyRange) -> Vec<KeyRange> {
     let (map, mut parts) = (client.map(), Vec::new());
     while let Some(end) = map.route(&range.start).and_then(|route| route.range.end.clone())
         && range.contains(&end)

@@ -11,6 +11,7 @@ pub mod write_state;
 pub mod elements;
 pub mod get;
 pub mod ls;
+pub mod du;
 pub mod put;
 pub mod del;
 pub mod cas;
@@ -28,6 +29,7 @@ use crate::output::failure::CommandResult;
 pub enum Kv {
     Get(get::Get),
     Ls(ls::Ls),
+    Du(du::Du),
     Put(put::Put),
     Del(del::Del),
     Cas(cas::Cas),
@@ -35,6 +37,7 @@ pub enum Kv {
     Reset(reset::Reset),
     Batch(batch::Batch),
     Import(import::Import),
+    #[command(add = crate::input::effect::ReadOnly)]
     Watch(watch::Watch),
 }
 
@@ -43,6 +46,7 @@ impl Kv {
         match self {
             Kv::Get(get) => get.run(global).await,
             Kv::Ls(ls) => Box::pin(ls.run(global)).await,
+            Kv::Du(du) => Box::pin(du.run(global)).await,
             Kv::Put(put) => put.run(global).await,
             Kv::Del(del) => del.run(global).await,
             Kv::Cas(cas) => cas.run(global).await,

@@ -146,6 +146,14 @@ impl Holds {
         self.undo.iter().filter(move |hold| hold.until_ms > now_ms).filter(is_held)
     }
 
+    /// The oldest hold on a shard with this range: its timestamp, and `backup`, `job` or `feed`.
+    #[doc(hidden)]
+    pub fn oldest_holder(&self, shard: &KeyRange, now_ms: u64) -> Option<(Timestamp, &'static str)> {
+        let jobs = self.job_holds(shard, now_ms).map(|hold| (hold.since, "job"));
+        let feeds = self.feed_holds(shard).map(|hold| (hold.since, "feed"));
+        jobs.chain(feeds).chain(self.since(now_ms).map(|since| (since, "backup"))).min()
+    }
+
     /// Whether an undo or a restore may still need a [`crate::shard::delete_record`] of these keys.
     pub fn records_deletes(&self, keys: &KeyRange, now_ms: u64) -> bool {
         !keys.start.is_system() && self.job_holds(keys, now_ms).next().is_some()

@@ -13,7 +13,7 @@ use nodenomad_model::data::row::Version;
 use super::cursor::{Cursor, Direction};
 use super::error::RunError;
 use super::filter::KeyHash;
-use super::format::Section;
+use super::format::{Outline, Section};
 use super::lazy::LazyVersion;
 use super::run::{ReadMode, Run};
 
@@ -96,8 +96,8 @@ impl BoundedRun {
             && !(is_within(&description.first_key) && is_within(&description.last_key))
     }
 
-    /// Calls `visit` in key order with the last key and the stored size of each data block that ends within the bounds.
-    /// This reads only indexes, and serves to estimate sizes and to choose split keys.
+    /// Calls `visit` in key order with the last key and the size of each data block that ends within the bounds. That is
+    /// its stored size, or that of its outlined value if larger. This reads only indexes.
     ///
     /// # Errors
     /// Those of [`get`].
@@ -111,7 +111,8 @@ impl BoundedRun {
         for group in root.iter().skip_while(|group| group.key < self.bounds.start.as_bytes()) {
             let index = self.run.index_block(group, mode)?;
             for entry in index.iter().filter(|entry| self.bounds.contains_stored(entry.key)) {
-                visit(entry.key, self.run.handle(entry)?.bytes.into());
+                let value_bytes = Outline::in_entry(entry).map_or(0, |outline| outline.value_bytes as u64);
+                visit(entry.key, value_bytes.max(self.run.handle(entry)?.bytes.into()));
             }
             if !self.bounds.contains_stored(group.key) {
                 break;

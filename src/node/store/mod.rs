@@ -132,6 +132,7 @@ pub use query::changes::{ChangeQuery, PendingChanges};
 pub use query::checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CHECKSUM_KEYS_MAX};
 pub use query::digest::Digest;
 pub use query::read::{RecentChanges, ScanOptions, ScanPage};
+pub use query::sizes::NAMES_MAX as SIZE_NAMES_MAX;
 pub use query::stats::StoreStats;
 pub use tracking::deletions::{Deletion, Deletions};
 pub use tracking::expiring_hashes::{EXPIRING_HASHES_MAX_BYTES, ExpiringHashes};

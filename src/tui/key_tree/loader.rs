@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::try_join;
+use nodenomad_admin::sizes::{self, DELIMITERS_DEFAULT};
 use nodenomad_client::types::ReadSource;
 use nodenomad_client::{Cas, Client, Error};
 use nodenomad_model::data::key::Key;
@@ -21,6 +23,9 @@ use crate::slot::Slot;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval after an error, and for a full window of folders, each of which can cost a request.
 const SLOW_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Measuring costs the nodes much more than a listing.
+const SIZES_INTERVAL: Duration = Duration::from_secs(30);
+const RANKED_MAX: usize = 500;
 /// After this time without a response, the list is marked as stale.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many characters of each part of an element are shown.
@@ -31,19 +36,27 @@ pub struct Loader {
     /// The request has the delay before it is sent.
     window: Slot<(WindowRequest, Duration), Update>,
     content: Slot<ContentRequest, Update>,
+    sizes: Slot<(Bytes, Duration), Update>,
     save: Slot<SaveRequest, Update>,
 }
 
 impl Loader {
     pub fn new(client: Client) -> Loader {
-        Loader { client, window: Slot::empty(), content: Slot::empty(), save: Slot::empty() }
+        Loader {
+            client,
+            window: Slot::empty(),
+            content: Slot::empty(),
+            sizes: Slot::empty(),
+            save: Slot::empty(),
+        }
     }
 
     /// Starts the requests that the tree needs, and cancels the others. A hidden tree only finishes its write.
     pub fn sync(&mut self, tree: &mut KeyTree, is_visible: bool) {
         if !is_visible {
-            // The window is read again as soon as the user returns.
+            // The window and the sizes are read again as soon as the user returns.
             tree.status = None;
+            tree.ranking.sizes = None;
         }
         let has_only_folders = tree.window.has_later && tree.window.entries.iter().all(|it| it.is_folder());
         let delay = match tree.status {
@@ -63,6 +76,19 @@ impl Loader {
             let content = read_content(&client, &request).await;
             Update::Content(request, content)
         });
+        let delay = match tree.ranking.sizes {
+            None => Duration::ZERO,
+            Some(Ok(_)) => SIZES_INTERVAL,
+            Some(Err(_)) => SLOW_REFRESH_INTERVAL,
+        };
+        let client = self.client.clone();
+        let wanted = is_visible.then(|| (tree.ranked_prefix(), delay));
+        self.sizes.sync(wanted.as_ref(), |(prefix, delay)| async move {
+            sleep(delay).await;
+            let measured = sizes::measure(&client, &prefix, &DELIMITERS_DEFAULT.into(), RANKED_MAX).await;
+            let describe = |error: nodenomad_admin::Error| escape::short(error.to_string().as_bytes(), 300);
+            Update::Sizes(prefix, measured.map(|outcome| outcome.result).map_err(describe))
+        });
         let client = self.client.clone();
         self.save.sync(tree.save_request(), |SaveRequest { key, expected, text }| async move {
             Update::Save(match client.replace_value(&key, expected, text).await {
@@ -80,6 +106,7 @@ impl Loader {
             update = self.save.response() => update,
             update = self.window.response() => update,
             update = self.content.response() => update,
+            update = self.sizes.response() => update,
         }
     }
 }

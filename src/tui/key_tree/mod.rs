@@ -1,4 +1,4 @@
-//! The key browser: one folder at a time, next to the content of the selected key.
+//! The key browser: one folder at a time, next to the content of the selected key or to the largest folders.
 //!
 //! [`KeyTree`] is pure, and states which data it needs. The [`Loader`] fetches that data. Each response repeats its
 //! request, so the response to an abandoned request is ignored. The tree holds only a window of entries around the
@@ -9,6 +9,7 @@
 
 mod requests;
 mod edit;
+mod ranking;
 mod state;
 mod render;
 mod loader;

@@ -4,7 +4,7 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::text::{Line, Span};
 
-use super::edit::Stage;
+use super::edit::{Draft, Stage};
 use super::state::{KeyTree, Viewer};
 use crate::columns::Column;
 use crate::component::Hint;
@@ -12,29 +12,41 @@ use crate::grid;
 use crate::list::Sorting;
 use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
 use crate::widgets::{LineWriter, char_width, pane, tail};
+use nodenomad_admin::sizes::{Kind, figures};
 use nodenomad_view::browse::folder::Entry;
 use nodenomad_view::{escape, humanize};
 
 /// How long a key is marked after a write.
 const RECENT_MS: u64 = 5000;
 const COLUMNS: &[Column] =
-    &[Column::text("  NAME", 12, 0).growing(), Column::text("TYPE", 10, 1), Column::number("TTL", 4, 2)];
+    &[Column::text("  NAME", 12, 0).growing(), Column::text("TYPE/SIZE", 10, 1), Column::number("TTL", 4, 2)];
 const HINTS: &[Hint] = &[
     Hint::new("enter", "open", "open the folder, or enlarge the value"),
     Hint::new("esc", "back", "return to the list, or to the parent folder"),
     Hint::new("/", "find", "go to a key or prefix"),
+    Hint::new("o", "by size", "order the folders and keys by size"),
     Hint::new("e", "edit", "edit the value in $EDITOR").changing(),
     Hint::new("[ ]", "versions", "show the previous or the next version"),
     Hint::new("s", "shard", "select the key's shard in the grid"),
     Hint::new("n", "", "show the next page of a collection"),
     Hint::new("y", "", "copy the key"),
 ];
+const RANKING_HINTS: &[Hint] = &[
+    Hint::new("enter", "open", "open the folder, or go to the key"),
+    Hint::new("esc", "back", "return to the parent folder"),
+    Hint::new("o", "by name", "order the folders and keys by name"),
+    Hint::new("y", "copy", "copy the name"),
+];
 const TYPING_HINTS: &[Hint] =
     &[Hint::new("enter", "go", "go to the key or prefix"), Hint::new("esc", "cancel", "close the prompt")];
 
 impl KeyTree {
     pub fn hints(&self) -> &'static [Hint] {
-        if self.input.is_some() { TYPING_HINTS } else { HINTS }
+        match self.input {
+            Some(_) => TYPING_HINTS,
+            None if self.ranking.is_open => RANKING_HINTS,
+            None => HINTS,
+        }
     }
 
     pub fn draw(&self, buffer: &mut Buffer, area: Rect) {
@@ -48,13 +60,10 @@ impl KeyTree {
         let left = Rect { width: body.width / 2, ..body };
         let right = Rect { x: left.right(), width: body.width - left.width, ..body };
         match &self.viewer {
+            _ if self.ranking.is_open => return self.ranking.draw(buffer, body, &self.ranked_prefix()),
             Some(viewer) if viewer.is_open => return self.draw_viewer(viewer, buffer, body),
             Some(viewer) => self.draw_viewer(viewer, buffer, right),
-            None => {
-                let inside = pane(buffer, right, "Value");
-                let text = if self.selected().is_some() { "Press enter to open the folder." } else { "" };
-                LineWriter::new(buffer, inside).line(Span::styled(text, MUTED));
-            }
+            None => self.ranking.draw(buffer, right, &self.ranked_prefix()),
         }
         self.draw_folder(buffer, left);
     }
@@ -73,8 +82,9 @@ impl KeyTree {
         if let Some(draft) = self.changed_draft() {
             let key = escape::short(&draft.request.key, 40);
             if let Stage::Unsaved(reason) = &draft.stage {
-                lines.extend(warning(format!("Cannot save {key}: {reason}")));
-                lines.push(Line::from("  Your text is kept: e edits it, w writes it anyway, D discards it."));
+                lines.extend(warning(format!("{key} is not saved: {reason}")));
+                lines.extend(difference(draft, writer.rest()));
+                lines.push(Line::styled("Save your text? w writes it, e edits it, D discards it.", STRONG));
             } else {
                 lines.push(Line::from(format!("Saving {key}…")));
             }
@@ -114,7 +124,7 @@ impl KeyTree {
         LineWriter::new(buffer, inside).text(text, 0);
     }
 
-    fn cells(&self, entry: &Entry) -> Vec<Span<'static>> {
+    fn cells(&self, entry: &Entry) -> Vec<Line<'static>> {
         let now_ms = self.window.now_ms;
         let name = match entry.name.strip_prefix(&self.request.folder[..]) {
             None | Some([]) => escape::cell(&entry.name),
@@ -128,7 +138,10 @@ impl KeyTree {
             Some(_) => Span::raw(format!("  {name}")),
         };
         let ttl = entry.expires_at_ms.map(|at_ms| humanize::short_duration(at_ms.saturating_sub(now_ms)));
-        vec![name, Span::raw(entry.type_name()), Span::raw(ttl.unwrap_or_default())]
+        let measured =
+            self.ranking.entries().iter().find(|it| it.kind == Kind::Folder && it.name == entry.name);
+        let kind = measured.map_or(entry.type_name().to_owned(), |it| figures(it.size)[0].clone());
+        vec![name.into(), kind.into(), ttl.unwrap_or_default().into()]
     }
 
     fn draw_viewer(&self, viewer: &Viewer, buffer: &mut Buffer, area: Rect) {
@@ -158,6 +171,24 @@ impl KeyTree {
             writer.line(line);
         }
     }
+}
+
+/// Shows what a draft removes and adds. A long difference loses its middle, because both of its ends are changes.
+fn difference(draft: &Draft, area: Rect) -> Vec<Line<'static>> {
+    let half = usize::from(area.height / 6).max(1);
+    let mut lines = Vec::new();
+    for (side, (sign, severity)) in
+        draft.difference().iter().zip([('-', Severity::Bad), ('+', Severity::Good)])
+    {
+        let mut rows = wrap(side, usize::from(area.width).saturating_sub(2).max(2));
+        let omitted = format!("… {} more lines …", rows.len().saturating_sub(2 * half));
+        if rows.len() > 2 * half + 1 {
+            rows.drain(half + 1..rows.len() - half);
+            rows[half] = &omitted;
+        }
+        lines.extend(rows.iter().map(|row| Line::styled(format!("{sign} {row}"), severity.style())));
+    }
+    lines
 }
 
 /// Breaks lines between any two characters, so that the spaces of a value are kept.

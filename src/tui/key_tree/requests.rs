@@ -1,6 +1,7 @@
 //! The requests of the key tree, and their responses. An error is a message for the user.
 
 use bytes::Bytes;
+use nodenomad_admin::sizes::Sizes;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_view::browse::folder::Entry;
 
@@ -73,5 +74,7 @@ pub enum SaveOutcome {
 pub enum Update {
     Window(WindowRequest, Result<Window, String>),
     Content(ContentRequest, Result<Content, String>),
+    /// The sizes below a prefix.
+    Sizes(Bytes, Result<Sizes, String>),
     Save(SaveOutcome),
 }

@@ -4,12 +4,14 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use nodenomad_admin::sizes::Kind;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{KEY_MAX_BYTES, SYSTEM_PREFIX};
 use nodenomad_view::browse::folder::Entry;
 use nodenomad_view::escape;
 
 use super::edit::{Draft, Stage};
+use super::ranking::Ranking;
 use super::requests::{Content, ContentRequest, Position, SaveRequest, Update, Window, WindowRequest};
 use crate::component::Reaction;
 
@@ -29,6 +31,7 @@ pub struct KeyTree {
     has_navigated: bool,
     /// `None` unless a key is selected.
     pub(super) viewer: Option<Viewer>,
+    pub(super) ranking: Ranking,
     /// The prefix that the user is typing.
     pub(super) input: Option<String>,
     draft: Option<Draft>,
@@ -99,12 +102,16 @@ impl KeyTree {
         if let Some(reaction) = self.handle_draft_key(key.code) {
             return reaction;
         }
+        if self.ranking.is_open {
+            return self.handle_ranking_key(key.code);
+        }
         if self.viewer.as_mut().and_then(|viewer| viewer.handle_key(key.code)).is_some() {
             return Reaction::Handled;
         }
         let folder = self.request.folder.clone();
         match (key.code, self.selected().map(|entry| entry.name.clone())) {
             (KeyCode::Char('/'), _) => self.input = Some(String::new()),
+            (KeyCode::Char('o'), _) => self.ranking.is_open = true,
             (KeyCode::Char('e'), _) => return self.edit(),
             (KeyCode::Char('s'), Some(name)) => return Reaction::ShowShardOf(name.to_vec()),
             (KeyCode::Char('y'), Some(name)) => return Reaction::Copy(escape::cell(&name)),
@@ -126,6 +133,43 @@ impl KeyTree {
         Reaction::Handled
     }
 
+    fn handle_ranking_key(&mut self, code: KeyCode) -> Reaction {
+        let folder = self.request.folder.clone();
+        let selected =
+            self.ranking.entries().get(self.ranking.row).map(|entry| (entry.kind, entry.name.clone()));
+        match (code, selected) {
+            (KeyCode::Char('y'), Some((Kind::Folder | Kind::Key, name))) => {
+                return Reaction::Copy(escape::cell(&name));
+            }
+            (KeyCode::Enter | KeyCode::Right | KeyCode::Char('l'), Some((Kind::Folder, name))) => {
+                self.open(name, Position::First)
+            }
+            (KeyCode::Enter | KeyCode::Right | KeyCode::Char('l'), Some((Kind::Key, name))) => {
+                self.open(folder_of(&name), Position::At(name));
+                self.ranking.is_open = false;
+            }
+            (KeyCode::Esc | KeyCode::Left | KeyCode::Backspace | KeyCode::Char('h'), _)
+                if !self.ranked_prefix().is_empty() =>
+            {
+                self.open(folder_of(&folder[..folder.len() - 1]), Position::At(folder));
+            }
+            (KeyCode::Esc | KeyCode::Char('o' | '/'), _) => {
+                self.ranking.is_open = false;
+                self.input = (code == KeyCode::Char('/')).then(String::new);
+            }
+            _ => match distance(code) {
+                Some(rows) => self.ranking.step(rows),
+                None => return Reaction::Ignored,
+            },
+        }
+        Reaction::Handled
+    }
+
+    /// The prefix to measure. The tree can open `/` by itself, which must not hide the other databases and the disks.
+    pub(super) fn ranked_prefix(&self) -> Bytes {
+        if self.request.folder == "/" { Bytes::new() } else { self.request.folder.clone() }
+    }
+
     /// Appends to the prefix that the user is typing.
     pub fn paste(&mut self, text: &str) {
         if let Some(input) = &mut self.input {
@@ -144,6 +188,11 @@ impl KeyTree {
                     viewer.content = Some(content);
                     viewer.is_current = true;
                 }
+            }
+            Update::Sizes(prefix, _) if prefix != self.ranked_prefix() => {}
+            Update::Sizes(_, sizes) => {
+                self.ranking.sizes = Some(sizes);
+                self.ranking.step(0);
             }
             Update::Save(outcome) => {
                 if let Some(viewer) = &mut self.viewer {
@@ -164,7 +213,7 @@ impl KeyTree {
     }
 
     pub fn is_loading(&self) -> bool {
-        self.status.is_none() || self.content_request().is_some()
+        self.status.is_none() || self.content_request().is_some() || self.ranking.sizes.is_none()
     }
 
     /// Describes an edit that would be lost when the monitor exits, with its text.
@@ -203,6 +252,7 @@ impl KeyTree {
     }
 
     fn open(&mut self, folder: Bytes, anchor: Position) {
+        let (measured, ranking) = (self.ranked_prefix(), std::mem::take(&mut self.ranking));
         *self = KeyTree {
             selection: anchor.clone(),
             request: WindowRequest { folder, anchor },
@@ -211,6 +261,9 @@ impl KeyTree {
             draft: self.draft.take(),
             ..KeyTree::default()
         };
+        let is_same = self.ranked_prefix() == measured;
+        self.ranking =
+            if is_same { ranking } else { Ranking { is_open: ranking.is_open, ..Ranking::default() } };
     }
 
     fn set_window(&mut self, window: Window) {

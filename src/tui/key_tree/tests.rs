@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use crossterm::event::KeyCode;
+use nodenomad_admin::sizes::{self, Kind, Sizes};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::Size;
 use nodenomad_view::browse::folder::{Entry, EntryKind};
 use nodenomad_view::browse::text::value_lines;
 use ratatui::buffer::Buffer;
@@ -30,6 +32,16 @@ fn response(tree: &KeyTree, all: &[Entry]) -> Update {
             ..Content::default()
         };
         return Update::Content(request.clone(), Ok(content));
+    }
+    if tree.status.is_some() && tree.ranking.sizes.is_none() {
+        // The last entry is the largest.
+        let entries = all.iter().enumerate().rev().map(|(n, entry)| sizes::Entry {
+            kind: if entry.is_folder() { Kind::Folder } else { Kind::Key },
+            name: entry.name.clone(),
+            size: Size { bytes: n as u64 + 1, keys: 1, is_estimate: entry.is_folder() },
+        });
+        let sizes = Sizes { entries: entries.collect(), ..Sizes::default() };
+        return Update::Sizes(tree.ranked_prefix(), Ok(sizes));
     }
     let at = match &tree.request.anchor {
         Position::First => 0,
@@ -132,9 +144,11 @@ fn an_edit_gains_no_newline_and_survives_a_conflict() {
     assert_eq!(tree.save_request(), None);
     press(&mut tree, "e");
     tree.edited(Ok(b"mine\n".to_vec()));
+    assert!(tree.save_request().is_none() && screen(&tree, 80, 21).contains("+ mine"));
+    press(&mut tree, "w");
     assert_eq!(tree.save_request().unwrap().expected, Some(Bytes::from("a")));
     tree.apply(Update::Save(SaveOutcome::Conflict(Some("theirs".into()))));
-    assert!(screen(&tree, 80, 21).contains("Your text is kept"));
+    assert!(["changed during your edit", "- theirs"].iter().all(|text| screen(&tree, 80, 21).contains(text)));
     assert_eq!(press(&mut tree, "je"), Reaction::Edit(b"mine".to_vec()));
     tree.edited(Ok(b"mine".to_vec()));
     assert!(tree.save_request().is_none() && tree.unsaved_edit().unwrap().ends_with("mine"));
@@ -159,7 +173,7 @@ fn control_characters_stay_text_at_every_size() {
     assert_eq!(screen(&tree, 80, 21).matches(r"a\x1b[2J\t\u{9b}").count(), 3);
     tree.apply(Update::Window(tree.request.clone(), Err("timed out".to_owned())));
     assert!(screen(&tree, 80, 21).contains("The list is stale"));
-    for keys in ["", "\nG", "/\x1b"] {
+    for keys in ["", "o", "o\nG", "/\x1b"] {
         press(&mut tree, keys);
         for (width, height) in [(0, 0), (1, 1), (5, 9), (80, 2), (80, 21)] {
             assert!(!screen(&tree, width, height).contains(char::is_control));
@@ -177,4 +191,20 @@ fn stepping_back_ends_at_the_limit_of_versions() {
         assert_eq!(tree.content_request().and_then(|request| request.at), expected);
         load(&mut tree, &all);
     }
+}
+
+#[test]
+fn the_order_by_size_leads_to_folders_and_keys() {
+    let all = [Entry::folder("a/".into()), key("b"), Entry::folder("c:".into())];
+    let mut tree = loaded(&all);
+    assert_eq!(screen(&tree, 80, 21).matches("~3 B").count(), 2, "in the list and beside it");
+    press(&mut tree, "o\n");
+    assert!(tree.request.folder == "c:" && screen(&tree, 80, 21).contains("Measuring"));
+    tree.apply(Update::Sizes(Bytes::new(), Err("abandoned".to_owned())));
+    assert!(tree.ranking.sizes.is_none());
+    press(&mut tree, "h");
+    load(&mut tree, &all);
+    press(&mut tree, "j\n");
+    load(&mut tree, &all);
+    assert!(!tree.ranking.is_open && tree.selected() == Some(&all[1]));
 }

@@ -12,6 +12,8 @@ use nodenomad_net::fault::{Bug, planted};
 use nodenomad_store::{Store, StoreStats};
 use tokio::sync::watch;
 
+use super::Replica;
+
 /// How much history a change feed request can keep. It exceeds the age of the position of a watch on an idle shard, and
 /// stops a series of requests for old changes from preventing garbage collection.
 const FEED_POSITION_AGE_MAX_MS: u64 = 60_000;
@@ -22,6 +24,14 @@ pub struct HistoryRetention {
     pub settings: watch::Receiver<Settings>,
     pub holds: watch::Receiver<Holds>,
     pub may_lack_holds: Arc<AtomicBool>,
+}
+
+impl Replica {
+    /// The size of the history that only a hold at `since` keeps.
+    pub fn held_bytes_since(&self, since: Timestamp) -> u64 {
+        let unheld = self.retention.without_holds(&self.store, &self.store.stats(), self.clock.peek().ms());
+        self.store.history_bytes_up_to(unheld).saturating_sub(self.store.history_bytes_up_to(since))
+    }
 }
 
 impl HistoryRetention {

@@ -10,3 +10,5 @@ pub(super) mod digest;
 pub(super) mod read;
 pub(super) mod locks;
 pub(super) mod split_key;
+mod block_sample;
+pub(super) mod sizes;

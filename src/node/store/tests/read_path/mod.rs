@@ -1,5 +1,7 @@
 //! File snapshots, the bounds of a scan page, and the counts that are derived from the memtables.
 
+mod sizes;
+
 use nodenomad_model::data::row::{RowKind, Version};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;

@@ -28,7 +28,7 @@ pub struct Completions {
     shell: Shell,
 
     /// Install the script for the current user; asks for confirmation and shows how to undo it
-    #[arg(long)]
+    #[arg(long, add = crate::input::effect::Mutating)]
     install: bool,
 }
 
@@ -96,6 +96,8 @@ _nomad() {
     local found line
     local -a folders others
     found=$(_CLAP_COMPLETE_INDEX=$((CURRENT - 1)) NODENOMAD_COMPLETE=zsh nomad -- "${words[@]}" 2>/dev/null)
+    # A tilde that is part of a candidate would be inserted with quotes.
+    compset -P '(|-*=)\~/' && found=${(F)${${(f)found}#$IPREFIX}}
     for line in ${(f)found}; do
         # A description follows the first unescaped colon.
         if [[ ${${line//\\?/x}%%:*} == */ ]]; then folders+=("$line"); else others+=("$line"); fi

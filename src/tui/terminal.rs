@@ -1,9 +1,11 @@
 //! Terminal I/O: enters raw mode, runs the event loop, and restores the terminal.
 //!
 //! The screen is redrawn only after an event, and once for all pending events. The terminal is restored after
-//! a normal exit, a SIGTERM or a panic, and while the user's editor runs.
+//! a normal exit, a signal to quit or a panic, and while the user's editor runs. SIGCONT and Ctrl-L set the terminal up
+//! again, because other programs may have used it.
 
 use std::io::{self, Stdout, Write, stdout};
+use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
@@ -12,25 +14,26 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use crossterm::event::{
     self, DisableBracketedPaste, DisableMouseCapture, EnableBracketedPaste, EnableMouseCapture, EventStream,
-    MouseEventKind,
+    KeyCode, KeyEvent, KeyModifiers, MouseEventKind,
 };
-use crossterm::terminal::{
-    Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen, disable_raw_mode, enable_raw_mode,
-};
+use crossterm::terminal::{EnterAlternateScreen, LeaveAlternateScreen, disable_raw_mode, enable_raw_mode};
 use crossterm::{cursor, execute};
 use futures_util::StreamExt;
+use futures_util::future::select_all;
 use ratatui::Terminal;
 use ratatui::backend::CrosstermBackend;
+use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use nodenomad_client::Client;
+use nodenomad_net::exec::Exec;
 
 use super::app::{App, Effect, Event, Options};
 use super::draw;
 use super::host::Host;
 use super::key_tree::Loader;
-use super::poller::{Poller, poll_once};
+use super::poller::{Poller, complete_once, poll_once};
 use super::tabs::Screen;
 use super::tasks::Tasks;
 use super::theme::TerminalCapabilities;
@@ -39,6 +42,9 @@ use super::theme::TerminalCapabilities;
 const TICK: Duration = Duration::from_secs(1);
 /// Maximum number of events to process before drawing the next frame.
 const EVENTS_PER_FRAME_MAX: usize = 64;
+const REDRAW: KeyEvent = KeyEvent::new(KeyCode::Char('l'), KeyModifiers::CONTROL);
+/// How long the process can outlive its terminal.
+const HANGUP_GRACE: Duration = Duration::from_secs(10);
 
 /// Whether the terminal is currently in raw mode.
 static IS_RAW_MODE: AtomicBool = AtomicBool::new(false);
@@ -49,24 +55,27 @@ struct TerminalGuard;
 /// The monitor's use of the terminal. Dropping it also stops the thread that reads the input.
 struct Console {
     input: EventStream,
-    terminal: Terminal<CrosstermBackend<Stdout>>,
     _guard: TerminalGuard,
 }
 
 impl Console {
-    /// Takes over the terminal, and reports its size to `app`.
-    fn enter(app: &mut App, with_mouse: bool) -> io::Result<Console> {
+    /// Takes over the terminal, and reports its size to `app`. The next frame is drawn in full.
+    fn enter(
+        terminal: &mut Terminal<CrosstermBackend<Stdout>>,
+        app: &mut App,
+        with_mouse: bool,
+    ) -> io::Result<Console> {
         enable_raw_mode()?;
         IS_RAW_MODE.store(true, Ordering::SeqCst);
         let guard = TerminalGuard;
-        execute!(stdout(), EnterAlternateScreen, Clear(ClearType::All), EnableBracketedPaste, cursor::Hide)?;
+        execute!(stdout(), EnterAlternateScreen, EnableBracketedPaste, cursor::Hide)?;
         if with_mouse {
             execute!(stdout(), EnableMouseCapture)?;
         }
-        let (width, height) = crossterm::terminal::size()?;
-        app.update(Event::Size(width, height), Instant::now());
-        let terminal = Terminal::new(CrosstermBackend::new(stdout()))?;
-        Ok(Console { input: EventStream::new(), terminal, _guard: guard })
+        let size = terminal.size()?;
+        app.update(Event::Size(size.width, size.height), Instant::now());
+        terminal.resize(size.into())?;
+        Ok(Console { input: EventStream::new(), _guard: guard })
     }
 }
 
@@ -99,7 +108,16 @@ pub async fn run(
     capabilities: TerminalCapabilities,
     with_mouse: bool,
 ) -> io::Result<App> {
-    let mut terminate = signal(SignalKind::terminate())?;
+    let listen = |number: Signal| signal(SignalKind::from_raw(number.as_raw()));
+    let mut quit = [listen(Signal::TERM)?, listen(Signal::HUP)?, listen(Signal::QUIT)?];
+    let mut quit = select_all(quit.each_mut().map(|signal| Box::pin(signal.recv())));
+    let (mut resumed, mut hangup) = (listen(Signal::CONT)?, listen(Signal::HUP)?);
+    Exec::Threads.spawn(async move {
+        // crossterm never returns from a read during which the terminal is closed.
+        hangup.recv().await;
+        tokio::time::sleep(HANGUP_GRACE).await;
+        std::process::exit(128 + Signal::HUP.as_raw());
+    });
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         restore_terminal();
@@ -110,22 +128,25 @@ pub async fn run(
     let mut tasks = Tasks::new(host);
     let mut app = App::new(options, Instant::now());
     app.is_local = host.local_cluster().is_some();
-    let mut console = Console::enter(&mut app, with_mouse)?;
+    // Its destructor only shows the cursor, and panics if the terminal has been closed.
+    let mut terminal = ManuallyDrop::new(Terminal::new(CrosstermBackend::new(stdout()))?);
+    let mut console = Console::enter(&mut terminal, &mut app, with_mouse)?;
     let mut tick = Instant::now() + TICK;
     loop {
         loader.sync(&mut app.key_tree, app.screen == Screen::Keys);
-        console.terminal.draw(|frame| {
+        terminal.draw(|frame| {
             draw::draw(&app, frame.buffer_mut());
             capabilities.apply(frame.buffer_mut());
         })?;
         let event = tokio::select! {
             biased;
-            _ = terminate.recv() => return Ok(app),
+            _ = &mut quit => return Ok(app),
+            _ = resumed.recv() => Some(Event::Key(REDRAW)),
             event = console.input.next() => match event {
                 Some(event) => translate_event(event?, &app),
                 None => return Ok(app),
             },
-            response = poller.next(app.next_request()) => Some(response),
+            response = poller.next(&app) => Some(response),
             () = tokio::time::sleep_until(tick) => {
                 tick = Instant::now() + TICK;
                 Some(Event::Tick)
@@ -141,6 +162,11 @@ pub async fn run(
             events.extend(translate_event(event?, &app));
         }
         for event in events {
+            if matches!(event, Event::Key(key) if key == REDRAW) {
+                drop(console);
+                console = Console::enter(&mut terminal, &mut app, with_mouse)?;
+                continue;
+            }
             match app.update(event, Instant::now()) {
                 None => {}
                 Some(Effect::Quit) => return Ok(app),
@@ -151,14 +177,14 @@ pub async fn run(
                     let result = loop {
                         let event = tokio::select! {
                             biased;
-                            _ = terminate.recv() => return Ok(app),
+                            _ = &mut quit => return Ok(app),
                             result = &mut editor => break result,
-                            response = poller.next(app.next_request()) => response,
+                            response = poller.next(&app) => response,
                             event = tasks.next() => event,
                         };
                         app.update(event, Instant::now());
                     };
-                    console = Console::enter(&mut app, with_mouse)?;
+                    console = Console::enter(&mut terminal, &mut app, with_mouse)?;
                     app.update(Event::Edited(result), Instant::now());
                     // The remaining keys were meant for the editor.
                     break;
@@ -177,6 +203,7 @@ pub async fn load_once(client: Client, options: Options) -> Result<App, String> 
         Event::Forbidden(why) if app.screen != Screen::Keys => return Err(why),
         event => app.update(event, Instant::now()),
     };
+    complete_once(&client, &mut app).await;
     let height = draw::text_height(&app);
     app.heat_map.resize(height);
     if app.screen == Screen::Keys {

@@ -218,7 +218,7 @@ PS1='ready> '
 
 #[test]
 #[ignore = "slow"]
-fn zsh_completes_folders_with_colons_and_truncated_listings() {
+fn zsh_completes_tildes_folders_with_colons_and_truncated_listings() {
     if Command::new("zsh").arg("--version").output().is_err() {
         skip("zsh", "zsh is not installed");
         return;
@@ -227,12 +227,15 @@ fn zsh_completes_folders_with_colons_and_truncated_listings() {
     std::fs::create_dir(home.path().join("app:1")).unwrap();
     std::fs::write(home.path().join("app:1/my file.csv"), "").unwrap();
     std::fs::write(home.path().join(".zshrc"), ZSHRC).unwrap();
-    for (keys, expected) in
-        [("nomad kv import ap\tm\t\r", "<app:1/my file.csv>"), ("nomad kv get /blob/\t149\r", "</blob/149>")]
-    {
+    let in_home = format!("<{}/app:1/my file.csv>", home.path().display());
+    for (keys, expected) in [
+        ("nomad kv import ap\tm\t\r", "<app:1/my file.csv>"),
+        ("nomad kv get /blob/\t149\r", "</blob/149>"),
+        ("nomad redis import ~/ap\tm\t\r", &in_home),
+    ] {
         let mut command = Command::new("zsh");
         command.arg("--no-global-rcs").current_dir(home.path());
-        command.env("ZDOTDIR", home.path()).env("PROGRAM", program());
+        command.envs([("ZDOTDIR", home.path()), ("HOME", home.path())]).env("PROGRAM", program());
         let mut zsh = Terminal::start(command, 100, 24);
         zsh.wait_for(&["ready>"]);
         zsh.press(keys);

@@ -17,6 +17,7 @@ use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::now_ms;
 
 use crate::backup::failures::{OrBackupFailure, no_backups};
+use crate::input::path_arg::path_parser;
 use crate::input::time_arg::TimeArg;
 use crate::input::unlock_keys::disable_core_dumps;
 use crate::output::exit::Exit;
@@ -51,7 +52,7 @@ pub struct LocationArgs {
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct KeyFileArgs {
     /// File with the encryption key of the backups: any 12 or more bytes
-    #[arg(long, value_name = "FILE", env = KEY_VARIABLE)]
+    #[arg(long, value_name = "FILE", env = KEY_VARIABLE, value_parser = path_parser())]
     pub key_file: Option<PathBuf>,
 }
 

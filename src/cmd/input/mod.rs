@@ -1,5 +1,6 @@
 //! User input: shared command-line arguments, input files, secrets, key presses and signals.
 
+pub mod effect;
 pub mod path_arg;
 pub mod time_arg;
 pub mod bound_args;
@@ -16,7 +17,7 @@ pub mod rows;
 pub mod detect;
 pub mod spool;
 pub mod duplicates;
-mod terminal_mode;
+pub mod terminal_mode;
 pub mod secret_file;
 pub mod secret_input;
 pub mod shell_command;

@@ -1,5 +1,13 @@
 //! Determines how to invoke this executable, so that printed commands can be copied and run.
 
+use std::path::PathBuf;
+
+/// Returns the path that starts this executable again, also after an upgrade has replaced its file.
+pub fn executable() -> PathBuf {
+    // The link is only the second choice, because a process that is started through it is named `exe`.
+    std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
+}
+
 /// Returns `nomad` if `PATH` resolves that name to this executable, and otherwise the executable's path.
 pub fn name() -> String {
     let default_name = "nomad".to_owned();

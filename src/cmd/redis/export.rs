@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::failures::describe;
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
@@ -25,7 +26,7 @@ use crate::output::ui::Ui;
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// RDB file to create
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", value_parser = path_parser())]
     file: PathBuf,
     /// Replace the file if it exists
     #[arg(long)]

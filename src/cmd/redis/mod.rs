@@ -17,6 +17,8 @@ use nodenomad_redis::import::{FollowOptions, Import, ImportOptions, Source};
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::input::effect::ReadOnly;
+use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::progress::{Progress, Unit};
@@ -39,6 +41,7 @@ pub enum Redis {
     ///
     /// The cluster keeps serving. The file appears only when it is complete. Redis 7.2 loads it, unless hash fields
     /// expire, which needs Redis 7.4.
+    #[command(add = ReadOnly)]
     Export(export::ExportArgs),
 }
 
@@ -58,7 +61,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// Verify a rediss:// server with the CA certificates in this PEM file, instead of the system's
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path_parser())]
     source_ca: Option<PathBuf>,
     /// Replace the keys and function libraries that differ from those of the source
     #[arg(long, conflicts_with = "verify")]
@@ -82,7 +85,7 @@ pub struct ImportArgs {
     #[arg(long, requires = "finish")]
     force: bool,
     /// Compare the cluster with the source without writing; exits with 1 if they differ
-    #[arg(long)]
+    #[arg(long, add = ReadOnly)]
     verify: bool,
     /// Make all checks without writing; exits with 1 if anything would not fit
     #[arg(long)]

@@ -13,6 +13,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 
+use crate::input::path_arg::expand_tilde;
 use crate::input::secret_input::SecretReader;
 use crate::output::failure::Failure;
 
@@ -37,10 +38,11 @@ pub async fn open(
     user: Option<String>,
     ca: Option<&Path>,
 ) -> Result<(Source, Option<u8>), Failure> {
-    let is_file = |arg: &String| !arg.contains(':') || Path::new(arg).is_file();
+    let is_file = |arg: &String| !arg.contains(':') || expand_tilde(Path::new(arg)).is_file();
     if args.iter().all(is_file) {
-        for path in args {
-            let metadata = fs::metadata(path).map_err(|error| {
+        let files: Vec<PathBuf> = args.iter().map(|arg| expand_tilde(Path::new(arg))).collect();
+        for (path, file) in args.iter().zip(&files) {
+            let metadata = fs::metadata(file).map_err(|error| {
                 Failure::from_io(format!("cannot read {path}"), &error)
                     .hint("pass an RDB file, or a server as HOST:PORT")
             })?;
@@ -50,7 +52,7 @@ pub async fn open(
                     .hint("save the data in a file first"));
             }
         }
-        return Ok((Source::Files(args.iter().map(PathBuf::from).collect(), open_file), None));
+        return Ok((Source::Files(files, open_file), None));
     }
     let url = Url::parse(&args[0]).filter(|_| args.len() == 1).ok_or_else(|| {
         Failure::usage("the source is neither one server nor a list of files")

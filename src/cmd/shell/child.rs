@@ -19,6 +19,7 @@ use crate::cluster::local_node::signal_on_parent_death;
 use crate::output::embedded::{self, Message};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
+use crate::output::program_name;
 use nodenomad_net::rng::Rng;
 use nodenomad_tui::host::Output;
 
@@ -53,8 +54,8 @@ impl Pane {
 }
 
 /// Prepares the process. The options of the prompt go into its environment, so that `args` can override them.
-pub fn command(global: &Global, args: &[OsString]) -> io::Result<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
+pub fn command(global: &Global, args: &[OsString]) -> Command {
+    let mut command = Command::new(program_name::executable());
     for (name, value) in [
         ("NODENOMAD_CONTEXT", global.context.clone()),
         ("NODENOMAD_ENDPOINT", (!global.endpoint.is_empty()).then(|| global.endpoint.join(","))),
@@ -81,7 +82,7 @@ pub fn command(global: &Global, args: &[OsString]) -> io::Result<Command> {
     }
     command.envs(args.iter().enumerate().map(|(index, arg)| (argument_variable(index), arg)));
     command.env_remove(argument_variable(args.len())).arg(PLACEHOLDER);
-    Ok(command)
+    command
 }
 
 /// Returns the arguments of this process, including those that a prompt has passed in the environment.

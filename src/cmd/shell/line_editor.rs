@@ -33,7 +33,7 @@ const LISTED_MAX: usize = 128;
 pub struct LineReader(mpsc::Sender<LineRequest>);
 
 /// A prompt, and the channel for the line that the user enters.
-type LineRequest = (&'static str, oneshot::Sender<std::io::Result<LineInput>>);
+type LineRequest = (String, oneshot::Sender<std::io::Result<LineInput>>);
 
 pub enum LineInput {
     Line(String),
@@ -58,7 +58,7 @@ impl LineReader {
     }
 
     /// Shows the prompt and reads the next line.
-    pub async fn read_line(&mut self, prompt: &'static str) -> Result<LineInput, Failure> {
+    pub async fn read_line(&mut self, prompt: String) -> Result<LineInput, Failure> {
         let (reply, line) = oneshot::channel();
         let gone = || std::io::Error::other("the line editor has exited");
         let sent = self.0.send((prompt, reply)).map_err(|_| gone());
@@ -82,7 +82,7 @@ fn run_editor(helper: ShellCompleter, requests: &mpsc::Receiver<LineRequest>) {
     while let Ok((prompt, reply)) = requests.recv() {
         let line = match &mut editor {
             Err(error) => Err(std::io::Error::other(error.to_string())),
-            Ok(editor) => match editor.readline(prompt) {
+            Ok(editor) => match editor.readline(&prompt) {
                 Ok(line) if line.trim().is_empty() => Ok(LineInput::Nothing),
                 Ok(line) => {
                     // History is best effort, so errors are ignored.

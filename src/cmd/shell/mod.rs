@@ -22,7 +22,7 @@ use crate::input::lines::Lines;
 use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
-use crate::output::ui::Ui;
+use crate::output::ui::{Ui, cluster_label};
 use crate::output::{log, table};
 use crate::txn::steps::Source;
 use line_editor::{LineInput, LineReader};
@@ -74,7 +74,7 @@ async fn run_interactive(ui: &Ui, mut session: Session) -> CommandResult {
     ui.note("type help to list the commands");
     loop {
         let prompt = if session.is_in_transaction() { "nomad*> " } else { "nomad> " };
-        let line = match reader.read_line(prompt).await? {
+        let line = match reader.read_line(cluster_label() + prompt).await? {
             LineInput::Line(line) => line,
             LineInput::Nothing => continue,
             LineInput::End => break,

@@ -230,7 +230,7 @@ impl Session {
             return self.spawn(global, &command.args, pane).await;
         }
         let Some(script) = command.as_script() else {
-            self.has_failed |= command.is_change();
+            self.has_failed |= command.is_change;
             return Err(Failure::usage(format!("this `{}` cannot run inside a transaction", command.name))
                 .because(
                     "only range --prefix, and get, put, del, incr and range without options, can join one",
@@ -251,7 +251,7 @@ impl Session {
 
     async fn spawn(&mut self, global: Global, args: &[OsString], pane: Option<&Pane>) -> CommandResult {
         let what = || "cannot run the nomad executable".to_owned();
-        let mut command = child::command(&global, args).or_fail(what)?;
+        let mut command = child::command(&global, args);
         let status = if let Some(pane) = pane {
             self.flush(pane).await;
             child::run_in_pane(command, args, pane).await

@@ -5,7 +5,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::error::{ContextKind, ErrorKind};
@@ -13,6 +13,8 @@ use clap::parser::ValueSource;
 use nodenomad_model::requests::script::{self, Argument, COMMANDS};
 
 use super::{is_query, query_text, shell_command};
+use crate::input::effect;
+use crate::input::path_arg::expand_tilde;
 use crate::output::failure::Failure;
 use crate::txn::steps::{self, Source};
 use crate::usage;
@@ -20,43 +22,6 @@ use crate::usage;
 /// The commands that take over the terminal, run servers or other programs, or select a cluster for later commands.
 pub const UNAVAILABLE: [&str; 10] =
     ["serve", "up", "demo", "top", "shell", "console", "lock", "login", "context add", "context use"];
-
-/// The commands that change nothing, by their parent. Every other command counts as a change.
-const READ_ONLY: &[(&str, &str)] = &[
-    ("", "audit doctor health help query range ring status upgrade version"),
-    ("access", "why"),
-    ("backup", "check ls show"),
-    ("cert", "ca ls"),
-    ("class", "advise ls show"),
-    ("config", "get history ls"),
-    ("context", "ls"),
-    ("debug", "slow"),
-    ("feed", "ls"),
-    ("graph", "check export find ls neighbors path query stats traverse"),
-    ("graph edge", "get"),
-    ("graph vertex", "get"),
-    ("job", "ls show watch"),
-    ("kv", "get ls watch"),
-    ("list", "ls"),
-    ("map", "ls"),
-    ("meta", "get ls"),
-    ("migrate", "ls plan plans show"),
-    ("node", "can-stop links ls show"),
-    ("outbox", "ls"),
-    ("redis", "export"),
-    ("outbox merge", "get"),
-    ("role", "ls"),
-    ("schema", "check diff ls show"),
-    ("set", "has ls"),
-    ("shard", "ls show"),
-    ("token", "ls"),
-    ("txn", "ls show"),
-    ("user", "ls"),
-    ("view", "ls show"),
-    ("why", "migration node shard txn"),
-];
-/// The options with which one of those commands writes keys or opens a data directory.
-const WRITING_OPTIONS: [&str; 2] = ["repair", "data"];
 
 /// One command of the prompt.
 pub enum Statement {
@@ -76,6 +41,8 @@ pub struct ClientCommand {
     pub args: Vec<OsString>,
     /// The name without aliases, such as `kv del`.
     pub name: String,
+    /// Whether the command can change data or the cluster.
+    pub is_change: bool,
     /// The arguments of the last subcommand, including the global options.
     matches: ArgMatches,
 }
@@ -114,7 +81,7 @@ pub fn parse(tree: &clap::Command, source: Source) -> Result<Statement, Failure>
 pub fn is_change(tree: &clap::Command, text: &str) -> bool {
     let source = Source { text: text.as_bytes(), lines_before: 0 };
     match parse(tree, source) {
-        Ok(Statement::Client(command)) => command.is_change(),
+        Ok(Statement::Client(command)) => command.is_change,
         Ok(Statement::Script) => {
             steps::parse(source, false).is_ok_and(|steps| steps.iter().any(|step| step.act.writes()))
         }
@@ -206,12 +173,21 @@ fn parse_client_command(tree: &clap::Command, words: &[Argument]) -> Result<Stat
         }
         Err(error) => return Err(usage::failure(tree, &error, &args)),
     };
-    let mut path = Vec::new();
+    let (mut path, mut definition) = (Vec::new(), tree);
     while let Some((name, below)) = matches.remove_subcommand() {
+        definition = definition.find_subcommand(&name).expect("the parser has found this subcommand");
         path.push(name);
         matches = below;
     }
-    let command = ClientCommand { args: args.split_off(1), name: path.join(" "), matches };
+    // Unlike other paths, a backup location relies on the shell to expand a tilde.
+    if let Ok(Some(location)) = matches.try_get_one::<String>("place")
+        && let Some(arg) = args.iter_mut().rfind(|arg| arg.as_bytes() == location.as_bytes())
+    {
+        *arg = expand_tilde(Path::new(location)).into();
+    }
+    let is_change =
+        effect::is_change(definition, |id| matches.value_source(id) == Some(ValueSource::CommandLine));
+    let command = ClientCommand { args: args.split_off(1), name: path.join(" "), is_change, matches };
     match command.name.as_str() {
         "help" => Ok(Statement::Help(command.args)),
         name if UNAVAILABLE.contains(&name) => {
@@ -227,14 +203,6 @@ fn parse_client_command(tree: &clap::Command, words: &[Argument]) -> Result<Stat
 }
 
 impl ClientCommand {
-    pub fn is_change(&self) -> bool {
-        let (parent, last) = self.name.rsplit_once(' ').unwrap_or(("", self.name.as_str()));
-        let is_listed =
-            READ_ONLY.iter().any(|(at, names)| *at == parent && names.split(' ').any(|name| name == last));
-        let is_read = is_listed && !self.given().any(|id| WRITING_OPTIONS.contains(&id));
-        !is_read && !self.given().any(|id| id == "dry_run")
-    }
-
     pub fn names_context(&self) -> bool {
         self.given().any(|id| id == "context")
     }
@@ -343,6 +311,13 @@ mod tests {
     }
 
     #[test]
+    fn the_tilde_of_a_backup_location_is_expanded() {
+        let expected = etcetera::home_dir().unwrap().join("b");
+        assert_eq!(client_command("backup ls ~/b").args[2], expected.into_os_string());
+        assert_eq!(client_command("backup ls s3://b/~/").args[2], "s3://b/~/");
+    }
+
+    #[test]
     fn a_misspelled_client_command_gets_a_suggestion() {
         assert!(parsed("stauts").err().unwrap().render(str::to_owned).contains("'status'"));
         assert!(matches!(parsed("gte /a"), Ok(Statement::Script)));
@@ -365,19 +340,23 @@ mod tests {
     }
 
     #[test]
-    fn only_listed_commands_and_dry_runs_are_read_only() {
+    fn only_the_forms_that_change_nothing_are_read_only() {
         let tree = crate::command();
-        for (parent, names) in READ_ONLY {
-            let parent = parent.split_whitespace().fold(&tree, |at, name| at.find_subcommand(name).unwrap());
-            assert!(names.split(' ').all(|name| parent.find_subcommand(name).is_some()), "{names}");
-        }
-        for line in ["status", "get a", "select 1", "node drain n1 --dry-run", "graph check", "kv put -h"] {
+        for line in ["get a", "select 1", "kv put -h"] {
             assert!(!is_change(&tree, line), "{line}");
         }
-        for line in
-            ["if exists a then del a end", "kv put a -- --dry-run", "upgrade hold", "graph check --repair"]
-        {
-            assert!(is_change(&tree, line), "{line}");
+        assert!(is_change(&tree, "if exists a then del a end"));
+        let reads = "status, doctor, upgrade, graph check, node drain n1 --dry-run, why node n1, node links, \
+            kv watch a, job watch 1, debug slow, backup schedule, backup log, shard recover, recover status, \
+            feed follow f --peek, redis import a:1 --verify, outbox ls --data d, completions zsh";
+        for line in reads.split(", ") {
+            assert!(!client_command(line).is_change, "{line}");
+        }
+        let changes = "kv put a -- --dry-run, upgrade hold, graph check --repair, backup schedule --off, \
+            backup schedule d --every 1h, backup log d, backup log --off, shard recover --apply, feed follow f, \
+            redis import a:1, outbox ls --data d --encryption-key-command c, completions zsh --install";
+        for line in changes.split(", ") {
+            assert!(client_command(line).is_change, "{line}");
         }
     }
 

@@ -14,18 +14,19 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use clap::FromArgMatches;
+use clap::{FromArgMatches, ValueHint};
 use clap_complete::engine::{
     self, ArgValueCandidates, ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter,
 };
 use clap_complete::env::CompleteEnv;
 use futures_util::FutureExt;
-use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::id::{MigrationId, ShardId};
 use nodenomad_model::metadata::config;
 use parking_lot::Mutex;
 
 use crate::cluster::context_file::Contexts;
 use crate::cluster::global::Global;
+use crate::cluster::node_arg::NodeArg;
 use crate::cluster::session;
 use crate::completions::{LINE_VARIABLE, VARIABLE};
 use names::{Kind, Request, TIMEOUT};
@@ -147,12 +148,15 @@ fn with_candidates(command: clap::Command, parent: &str, fetch: &Fetch) -> clap:
         let value_type = arg.get_value_parser().type_id();
         let kind = match (parent, name.as_str(), id.as_str()) {
             _ if value_type == TypeId::of::<ShardId>() => Kind::Shard,
-            _ if value_type == TypeId::of::<NodeId>() => Kind::Node,
+            _ if value_type == TypeId::of::<NodeArg>() => Kind::Node,
             _ if value_type == TypeId::of::<MigrationId>() => Kind::Migration,
             (_, _, "context") => return arg.add(ArgValueCompleter::new(contexts_and_files)),
             ("context", "use" | "rm", "name") => return arg.add(ArgValueCandidates::new(contexts)),
             ("config", _, "name") => return arg.add(ArgValueCandidates::new(settings)),
-            ("schema", "diff", "subject") => return arg.value_hint(clap::ValueHint::FilePath),
+            ("schema", "diff", "subject") | ("redis", "import", "from") => {
+                return arg.value_hint(ValueHint::FilePath);
+            }
+            (_, _, "place") => return arg.value_hint(ValueHint::DirPath),
             ("meta", ..) | ("user", "add", _) | ("kv", "import", "key") => return arg,
             ("job", _, "id") => Kind::Job,
             ("user", _, "name") | ("access" | "context", _, "user") => Kind::User,
@@ -219,6 +223,22 @@ mod tests {
             assert!(complete(&format!("nomad config {command} sil")), "{command}");
         }
         assert!(!complete("nomad config set replicas sil"));
+    }
+
+    #[test]
+    fn every_argument_that_can_be_a_path_completes_paths() {
+        let tree = offline_tree();
+        let mut commands = vec![&tree];
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands());
+            for arg in command.get_arguments() {
+                let name = arg.get_value_names().map_or("", |names| names[0].as_str());
+                let is_path =
+                    matches!(name, "LOCATION" | "FILE" | "DIR") || (name == "SOURCE" && arg.is_positional());
+                let has_hint = arg.get_value_hint() != ValueHint::Unknown;
+                assert!(has_hint || !is_path, "{} {}", command.get_name(), arg.get_id());
+            }
+        }
     }
 
     #[test]

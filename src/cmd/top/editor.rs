@@ -1,15 +1,60 @@
 //! Edits a value in the user's editor.
 //!
-//! The file is in a new private folder, which is removed afterwards with any swap and backup files of the editor.
+//! The file is in a new private folder, which is removed afterwards with any swap and backup files of the editor. If
+//! the edit is cancelled, the editor is stopped first.
 
-use std::fs::Permissions;
+use std::fs::{self, Permissions};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
 
 use nodenomad_client::private_file;
 use nodenomad_model::data::key::VALUE_MAX_BYTES;
+use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process};
+use rustix::termios::Termios;
 
-use crate::input::source;
+use crate::input::{source, terminal_mode};
+
+/// How often and how long to wait for an editor to exit after a signal.
+const EXIT_POLLS: u32 = 50;
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Stops all processes that edit this file when dropped, and restores the settings of the terminal.
+struct StopEditor<'a> {
+    file: &'a Path,
+    terminal: Option<Termios>,
+}
+
+impl StopEditor<'_> {
+    /// The editor shares the process group that owns the terminal, and can be the child of a script. Its processes are
+    /// therefore found by the file name in their environment.
+    fn processes(&self) -> impl Iterator<Item = Pid> {
+        fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(move |entry| {
+            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+            let environment = fs::read(entry.path().join("environ")).ok()?;
+            let mut variables = environment.split(|byte| *byte == 0);
+            let has_file = variables.any(|variable| variable.ends_with(self.file.as_os_str().as_bytes()));
+            (has_file && getpgid(Some(pid)) == Ok(getpgrp())).then_some(pid)
+        })
+    }
+}
+
+impl Drop for StopEditor<'_> {
+    fn drop(&mut self) {
+        // After SIGTERM, an editor leaves its screen and may save a copy, so the folder must outlive the editor.
+        for signal in [Signal::TERM, Signal::KILL] {
+            self.processes().for_each(|pid| _ = kill_process(pid, signal));
+            for _ in (0..EXIT_POLLS).take_while(|_| self.processes().next().is_some()) {
+                std::thread::sleep(EXIT_POLL_INTERVAL);
+            }
+        }
+        if let Some(settings) = &self.terminal {
+            terminal_mode::set(settings);
+        }
+    }
+}
 
 /// Ignores SIGINT while it exists, because the terminal sends the editor's Ctrl-C to this process too.
 struct IgnoredInterrupt(libc::sigaction);
@@ -40,7 +85,7 @@ pub fn configured() -> String {
     values.find(|value| !value.trim().is_empty()).unwrap_or_else(|| "vi".to_owned())
 }
 
-/// Returns the content that the user saved.
+/// Returns the content that the user saved, even if the editor has failed afterwards.
 pub async fn edit(editor: &str, content: &[u8]) -> io::Result<Vec<u8>> {
     let folder = tempfile::Builder::new()
         .prefix("nomad-edit-")
@@ -54,7 +99,8 @@ pub async fn edit(editor: &str, content: &[u8]) -> io::Result<Vec<u8>> {
     private_file::write(&file, content)?;
     let mut shell = tokio::process::Command::new("/bin/sh");
     // The trap makes the shell wait for an editor that survives Ctrl-C.
-    shell.arg("-c").arg(format!("trap : INT; {editor} \"$1\"")).arg("sh").arg(&file).kill_on_drop(true);
+    shell.arg("-c").arg(format!("trap : INT QUIT HUP; {editor} \"$1\"")).arg("sh").arg(&file);
+    shell.env("NODENOMAD_EDITED_FILE", &file).kill_on_drop(true);
     // SAFETY: `signal` is async-signal-safe.
     unsafe {
         shell.pre_exec(|| {
@@ -63,15 +109,18 @@ pub async fn edit(editor: &str, content: &[u8]) -> io::Result<Vec<u8>> {
         })
     };
     let _ignored = IgnoredInterrupt::start();
+    let on_cancel = StopEditor { file: &file, terminal: terminal_mode::get() };
     let status = shell.status().await?;
-    if !status.success() {
-        return Err(io::Error::other(format!("$EDITOR ({editor}) ended with {status}")));
-    }
+    std::mem::forget(on_cancel);
     // Formatted content can be longer than its value.
     let limit = content.len() + VALUE_MAX_BYTES;
     let saved = source::read(&file, limit as u64 + 1)?;
+    if saved == content && !status.success() {
+        return Err(io::Error::other(format!("$EDITOR ({editor}) ended with {status}")));
+    }
     if saved.len() > limit {
-        return Err(io::Error::other("the file is too large for a value"));
+        let _ = folder.keep();
+        return Err(io::Error::other(format!("the text is too large, and is kept in {}", file.display())));
     }
     Ok(saved)
 }
@@ -88,5 +137,12 @@ mod tests {
         assert!(edit("ls -l \"$1\" >", b"").await.unwrap().starts_with(b"-rw-------"));
         let folder = String::from_utf8(edit("dirname \"$1\" >", b"").await.unwrap()).unwrap();
         assert!(folder.contains("nomad-edit-") && !std::path::Path::new(folder.trim_end()).exists());
+
+        // These cases share the test, because each edit changes the process's handling of SIGINT.
+        assert_eq!(edit("echo b > \"$1\"; false", b"a").await.unwrap(), b"b\n");
+        let error = edit("head -c 20000000 /dev/zero >", b"a").await.map(drop).unwrap_err().to_string();
+        let kept = Path::new(error.split_once(" kept in ").unwrap().1);
+        assert_eq!(kept.metadata().unwrap().len(), 20_000_000);
+        fs::remove_dir_all(kept.parent().unwrap()).unwrap();
     }
 }

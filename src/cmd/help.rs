@@ -19,7 +19,7 @@ pub const GROUPS: [(&str, &str); 6] = [
     ("Cluster", "serve status node token shard migrate ring config upgrade"),
     ("Access", "login context user role access cert encryption audit"),
     ("Backup", "backup restore recover"),
-    ("Diagnostics", "top doctor health why debug meta bench"),
+    ("Diagnostics", "top doctor health why clients events debug meta bench"),
 ];
 
 /// The commands that `nomad -h` describes. It lists the others by name.

@@ -75,7 +75,7 @@ impl CutRepair {
             findings.push("graphs need nomad graph check --repair after the pending restores".to_owned());
         } else if has_graphs {
             for warning in repair_graphs(&client, &KeyRange::user()).await.map_err(request_failed)? {
-                tracing::warn!("{warning}");
+                tracing::warn!(%warning, "the repair of a graph has left a problem");
             }
         }
         let views = self.0.node.requests.controller.views();

@@ -1,4 +1,4 @@
-//! Time series line charts, with markers for events.
+//! Time series line charts, with markers for events and a cursor.
 //!
 //! A period without data is drawn as a gap, not as zero.
 
@@ -9,7 +9,10 @@ use ratatui::style::Style;
 use ratatui::symbols::Marker;
 use ratatui::widgets::{Axis, Chart, Dataset, GraphType, Widget};
 
-use super::theme::MUTED;
+use super::theme::{MUTED, STRONG};
+
+/// Up to this many events are marked over the whole height of a chart.
+const FULL_MARKS_MAX: usize = 8;
 
 /// The scale of the y axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +29,16 @@ pub struct Series {
     pub style: Style,
 }
 
-/// Draws a chart over a window of `span_ms`. `marks` are the positions of events in the window, from 0 to 1.
-pub fn draw(buffer: &mut Buffer, area: Rect, scale: Scale, series: &[Series], marks: &[f64], span_ms: u64) {
+/// The x axis. Positions are from 0 to 1.
+#[derive(Default)]
+pub struct TimeAxis {
+    pub labels: [String; 3],
+    /// The positions of events.
+    pub marks: Vec<f64>,
+    pub cursor: Option<f64>,
+}
+
+pub fn draw(buffer: &mut Buffer, area: Rect, scale: Scale, series: &[Series], axis: &TimeAxis) {
     let area = area.intersection(buffer.area);
     if area.width < 12 || area.height < 5 {
         return;
@@ -40,24 +51,24 @@ pub fn draw(buffer: &mut Buffer, area: Rect, scale: Scale, series: &[Series], ma
             segments(&series.numbers, scale).into_iter().map(|segment| (segment, series.style))
         })
         .collect();
-    // Draw one dot per row, so that a marker does not hide the data.
+    // Draw one dot per row, so that a marker does not hide the data. Many markers get only their top dot.
     let dots = area.height - 2;
-    let points: Vec<(f64, f64)> = marks
+    let lowest = if axis.marks.len() > FULL_MARKS_MAX { dots - 1 } else { 0 };
+    let points: Vec<(f64, f64)> = axis
+        .marks
         .iter()
-        .flat_map(|x| (0..dots).map(|n| (*x, bottom + (top - bottom) * (n as f64 + 0.5) / dots as f64)))
+        .flat_map(|x| (lowest..dots).map(|n| (*x, bottom + (top - bottom) * (n as f64 + 0.5) / dots as f64)))
         .collect();
     let marked = Dataset::default().marker(Marker::Braille).style(MUTED).data(&points);
     let lines = segments.iter().map(|(segment, style)| {
         Dataset::default().marker(Marker::Braille).graph_type(GraphType::Line).style(*style).data(segment)
     });
-    let ago = |ms: u64| format!("-{}", humanize::short_duration(ms));
-    let x = Axis::default().bounds([0.0, 1.0]).style(MUTED).labels([
-        ago(span_ms),
-        ago(span_ms / 2),
-        "now".to_owned(),
-    ]);
+    let x = Axis::default().bounds([0.0, 1.0]).style(MUTED).labels(axis.labels.clone());
     let y = Axis::default().bounds([bottom, top]).style(MUTED).labels(labels);
-    let datasets = std::iter::once(marked).chain(lines).collect();
+    let ends: Vec<(f64, f64)> = axis.cursor.iter().flat_map(|x| [(*x, bottom), (*x, top)]).collect();
+    let cursor =
+        Dataset::default().marker(Marker::Braille).graph_type(GraphType::Line).style(STRONG).data(&ends);
+    let datasets = [marked, cursor].into_iter().chain(lines).collect();
     Chart::new(datasets).x_axis(x).y_axis(y).legend_position(None).render(area, buffer);
 }
 
@@ -153,7 +164,8 @@ mod tests {
         for width in 0..40 {
             for height in 0..12 {
                 let series = Series { numbers: vec![Some(1), Some(1 << 60)], style: Style::new() };
-                draw(&mut buffer, Rect::new(0, 0, width, height), Scale::Time, &[series], &[0.5], 60_000);
+                let axis = TimeAxis { marks: vec![0.5], cursor: Some(1.0), ..TimeAxis::default() };
+                draw(&mut buffer, Rect::new(0, 0, width, height), Scale::Time, &[series], &axis);
             }
         }
     }

@@ -1,23 +1,20 @@
-//! The activity list: migrations, plans, splits, merges, data jobs, alerts and the planner's notes in one order.
+//! The activity list: work in progress, the planner's notes and the cluster's events in one order.
 //!
-//! The meta leader reports the shard jobs of its own term. Its timeline supplies the earlier ones.
+//! The meta leader reports migrations, plans and jobs, with their progress. The events come from the files of all
+//! members, so they remain after an election and without a quorum.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
-use std::time::Duration;
 
-use nodenomad_client::Client;
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
-use nodenomad_model::jobs::job::migration::KEPT_MS;
 use nodenomad_model::reports::state::MigrationState;
 use nodenomad_model::wire::{PlanRecord, TimelineEvent};
-use nodenomad_net::wire::{BalanceNote, EventQuery, MonitorReply, ShardJob, history_request};
+use nodenomad_net::wire::{BalanceNote, ShardJob};
 
 use super::escape;
-use super::humanize::{counted, short_size};
+use super::humanize::{counted, datetime, format_duration, short_size};
 use super::jobs::JobView;
-use super::message::HealthMessage;
 use super::migration::MigrationView;
 use super::plan::PlanProgress;
 use super::severity::Severity;
@@ -27,8 +24,6 @@ pub use super::migration::Control;
 /// The kinds of timeline events that stand for shard jobs, each with the kind of its job.
 const EVENT_KINDS: [(&str, &str); 3] =
     [("migration.started", "migration"), ("shard.split", "split"), ("shard.merged", "merge")];
-const EVENTS_MAX: u32 = 500;
-const EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One row of the activity list.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,6 +35,8 @@ pub struct Activity {
     pub text: String,
     pub state: String,
     pub severity: Severity,
+    /// The user who has started the activity. Empty if there is none, or if the user is unknown.
+    pub user: String,
     /// Why the activity was started. Empty if unknown.
     pub reason: String,
     /// The current step or the result. Empty if there is none.
@@ -87,7 +84,6 @@ pub(crate) struct Sources<'a> {
     pub jobs: &'a [JobView],
     pub shard_jobs: &'a [ShardJob],
     pub events: &'a [TimelineEvent],
-    pub messages: &'a [HealthMessage],
     pub notes: &'a [BalanceNote],
 }
 
@@ -96,7 +92,9 @@ impl Activity {
         let (severity, group) = match state {
             "done" => (Severity::Good, Group::Finished),
             "failed" => (Severity::Bad, Group::Finished),
-            "rolled_back" | "undone" | "cancelled" | "forgotten" => (Severity::Warning, Group::Finished),
+            "rolled_back" | "undone" | "cancelled" | "forgotten" | "ended" => {
+                (Severity::Warning, Group::Finished)
+            }
             "running" | "queued" | "undoing" | "planned" => (Severity::Busy, Group::Unfinished),
             _ => (Severity::Warning, Group::Unfinished),
         };
@@ -106,6 +104,7 @@ impl Activity {
             text,
             state: state.replace('_', " "),
             severity,
+            user: String::new(),
             reason: String::new(),
             detail: String::new(),
             progress: None,
@@ -140,7 +139,7 @@ impl Activity {
 
     /// Whether the row contains `filter`, which must be in lower case.
     pub fn matches(&self, filter: &str) -> bool {
-        let texts = [&self.name, &self.text, &self.state, &self.reason, &self.detail];
+        let texts = [&self.name, &self.text, &self.state, &self.user, &self.reason, &self.detail];
         let stage = self.progress.as_ref().map(|progress| &progress.stage);
         filter.is_empty() || texts.into_iter().chain(stage).any(|text| text.to_lowercase().contains(filter))
     }
@@ -148,19 +147,6 @@ impl Activity {
     pub fn is_unfinished(&self) -> bool {
         self.group == Group::Unfinished
     }
-}
-
-/// Reads the last day's shard jobs from the timeline of the responding node. Returns `None` on an error, and while the
-/// shard map is unchanged, because the node scans its timeline for each request.
-pub async fn recent_events(client: &Client, response: &MonitorReply) -> Option<Vec<TimelineEvent>> {
-    response.map.as_ref()?;
-    let query = history_request::Query::Events(EventQuery {
-        kinds: EVENT_KINDS.map(|(kind, _)| kind.to_owned()).to_vec(),
-        from_ms: response.now_ms.saturating_sub(KEPT_MS),
-        limit: EVENTS_MAX,
-        ..EventQuery::default()
-    });
-    Some(client.node_history(NodeId(response.node), query, EVENTS_TIMEOUT).await.ok()?.events)
 }
 
 pub(crate) fn list(sources: Sources<'_>) -> Vec<Activity> {
@@ -174,22 +160,75 @@ pub(crate) fn list(sources: Sources<'_>) -> Vec<Activity> {
     all.extend(shard_jobs.values().filter_map(of_shard_job));
     all.extend(sources.plans.iter().map(|plan| of_plan(plan, sources.migrations)));
     all.extend(sources.jobs.iter().map(|job| of_data_job(job, sources.now_ms)));
-    all.extend(sources.messages.iter().filter(|it| it.state > Severity::Good).map(of_message));
     all.extend(sources.notes.iter().map(of_note));
+    let has_row = |event: &TimelineEvent| {
+        event.has_kind("shard.split")
+            || event.has_kind("shard.merged")
+            || (event.has_kind("job") && !sources.jobs.is_empty())
+            || sources.migrations.iter().any(|it| it.id == event.migration)
+    };
+    all.extend(sources.events.iter().filter(|event| !has_row(event)).map(of_event));
     all.sort_by_key(|it| (it.group, Reverse(it.started_at_ms)));
-    // Several alerts can have one topic, and a selection needs distinct IDs.
+    let started = sources.events.iter().filter_map(|it| Some(((*it.shards.first()?, it.at_ms), &it.user)));
+    let users: BTreeMap<(u64, u64), &String> = started.filter(|(_, user)| !user.is_empty()).collect();
+    // Several notes can have one subject, and a selection needs distinct IDs.
     let mut repeats: BTreeMap<u64, u64> = BTreeMap::new();
     for activity in &mut all {
         let repeat = *repeats.entry(activity.id).and_modify(|count| *count += 1).or_default();
         activity.id ^= repeat;
-        for text in [&mut activity.reason, &mut activity.detail] {
-            *text = escape::value(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t");
+        if let Some(user) = activity.shard.zip(activity.started_at_ms).and_then(|start| users.get(&start)) {
+            activity.user.clone_from(user);
+        }
+        for text in [&mut activity.text, &mut activity.user, &mut activity.reason, &mut activity.detail] {
+            *text = one_line(text);
         }
         if let Some((_, command)) = activity.controls.first() {
             activity.hint.clone_from(command);
         }
     }
     all
+}
+
+/// Escapes a text for a line of a terminal. The keys in it are escaped already, so backslashes stay.
+pub fn one_line(text: &str) -> String {
+    escape::value(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
+}
+
+/// The text of an event for a terminal, with the duration of an alert.
+pub fn describe(event: &TimelineEvent) -> String {
+    let text = one_line(&event.text);
+    match event.alert {
+        Some(alert) if alert.is_open => format!("{text} (ongoing)"),
+        Some(alert) => format!(
+            "{text} (for {})",
+            format_duration(alert.until_ms.saturating_sub(event.at_ms) / 1000 * 1000)
+        ),
+        None => text,
+    }
+}
+
+fn of_event(event: &TimelineEvent) -> Activity {
+    let state = match event.kind.as_str() {
+        "alert" if event.is_open() => "ongoing",
+        "alert" => "ended",
+        "migration.failed" => "failed",
+        _ => "done",
+    };
+    let name = match event.migration {
+        0 => one_line(event.kind.split('.').next().unwrap_or_default()),
+        id => MigrationId(id).to_string(),
+    };
+    let row = Activity::new(name, (event.at_ms, &event.text), describe(event), state);
+    let is_failure = event.alert.is_some_and(|alert| alert.is_open && alert.is_failure);
+    Activity {
+        user: event.user.clone(),
+        reason: event.reason.clone(),
+        severity: if is_failure { Severity::Bad } else { row.severity },
+        started_at_ms: Some(event.at_ms),
+        hint: format!("nomad events --since {}", datetime(event.at_ms)),
+        group: if event.is_open() { Group::Alert } else { Group::Finished },
+        ..row
+    }
 }
 
 fn requested_by(user: &str) -> Option<String> {
@@ -267,6 +306,7 @@ fn of_plan(plan: &PlanRecord, migrations: &[MigrationView]) -> Activity {
     let is_unfinished = matches!(state, "running" | "stopping");
     let stop = (state == "running").then(|| (Control::Cancel, format!("nomad migrate stop {id}")));
     Activity {
+        user: plan.requested_by.clone(),
         reason: requested_by(&plan.requested_by).unwrap_or_default(),
         detail: plan.stopped.clone(),
         progress: is_unfinished.then(|| fraction("moving", moved, moves)),
@@ -296,6 +336,7 @@ fn of_data_job(job: &JobView, now_ms: u64) -> Activity {
     let controls = halt.into_iter().chain(job.can_undo_at(now_ms).then_some(reversal));
     let total = job.total.filter(|total| job.done <= *total);
     Activity {
+        user: job.user.clone().unwrap_or_default(),
         reason: job.user.as_deref().and_then(requested_by).unwrap_or_default(),
         detail: job.error.clone().unwrap_or_else(|| job.progress()),
         progress: job.phase.zip(total).map(|(phase, total)| fraction(phase, job.done, total)),
@@ -309,21 +350,6 @@ fn of_data_job(job: &JobView, now_ms: u64) -> Activity {
 fn fraction(stage: &str, done: u64, total: u64) -> Progress {
     let label = format!("{}%", done.saturating_mul(100) / total.max(1));
     Progress { stage: stage.to_owned(), done, total, label, ..Progress::default() }
-}
-
-fn of_message(message: &HealthMessage) -> Activity {
-    let (name, state) = match message.state {
-        Severity::Bad => ("alert", "failure"),
-        Severity::Warning => ("alert", "warning"),
-        Severity::Busy | Severity::Good => ("notice", "running"),
-    };
-    Activity {
-        severity: message.state,
-        reason: message.text.clone(),
-        hint: if message.hint.is_empty() { "nomad doctor".to_owned() } else { message.hint.clone() },
-        group: Group::Alert,
-        ..Activity::new(name.to_owned(), format!("{:?}", message.topic), "cluster health".to_owned(), state)
-    }
 }
 
 fn of_note(note: &BalanceNote) -> Activity {
@@ -341,7 +367,7 @@ fn of_note(note: &BalanceNote) -> Activity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::Topic;
+    use nodenomad_model::wire::Alert;
     use nodenomad_net::wire::MigrationStatus;
 
     #[test]
@@ -357,6 +383,7 @@ mod tests {
             kind: kind.into(),
             at_ms,
             shards: vec![1, 2],
+            migration: if kind == "migration.started" { 7 } else { 0 },
             user: user.into(),
             ..TimelineEvent::default()
         };
@@ -364,6 +391,12 @@ mod tests {
             event("migration.started", 30, "ann"),
             event("shard.split", 20, ""),
             event("shard.merged", 10, "bob"),
+            TimelineEvent { text: "a\x1b[2J".into(), ..event("setting.changed", 15, "cy\n") },
+            TimelineEvent {
+                alert: Some(Alert { is_open: true, ..Alert::default() }),
+                ..event("alert", 1, "")
+            },
+            event("job.started", 2, ""),
         ];
         let split = ShardJob {
             reason: "n1 is busy".into(),
@@ -379,14 +412,12 @@ mod tests {
             undo_until_ms: Some(until_ms),
             ..JobView::default()
         };
-        let alert = HealthMessage::new(Topic::Backups, Severity::Warning, "late".into(), "");
         let all = list(Sources {
             now_ms: 50,
             migrations: &[MigrationView::new(&status)],
             jobs: &[job(3, 51), job(4, 50)],
             shard_jobs: &[split],
             events: &events,
-            messages: &[alert.clone(), alert],
             ..Sources::default()
         });
         let rows: Vec<String> =
@@ -394,15 +425,15 @@ mod tests {
         let expected = [
             "m7|paused|requested by ann|nomad migrate resume m7",
             "split|running|n1 is busy|nomad why shard s1",
-            "alert|warning|late|nomad doctor",
-            "alert|warning|late|nomad doctor",
+            "alert|ongoing||nomad events --since 1970-01-01T00:00:00.001Z",
+            "setting|done||nomad events --since 1970-01-01T00:00:00.015Z",
             "merge|done|requested by bob|nomad why shard s1",
             "job 3|done||nomad job undo 3",
             "job 4|done||nomad job show 4",
         ];
         assert_eq!(rows, expected);
         assert_eq!(all[5].detail, r"a\x1b\n");
-        assert_ne!(all[2].id, all[3].id);
+        assert_eq!([&all[0].user, &all[3].user, &all[3].text], ["ann", r"cy\n", r"a\x1b[2J"]);
         assert_eq!(
             [Control::Pause, Control::Cancel].map(|it| all[0].command(it)),
             [None, Some("nomad migrate cancel m7")]

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use nodenomad_model::reports::latency;
+use nodenomad_model::wire::LoadStep;
 use nodenomad_net::wire::{Event, EventKind, LoadSample, MonitorReply};
 
 /// Maximum numbers of samples and events to keep.
@@ -153,6 +154,18 @@ impl TimeSlot {
         self.lasted_ms += moment.lasted_ms;
         latency::add(&mut self.read_counts, &moment.read_counts);
         latency::add(&mut self.write_counts, &moment.write_counts);
+    }
+
+    /// Adds a step of the stored history.
+    pub fn add_stored(&mut self, step: &LoadStep) {
+        self.lasted_ms += step.covered_ms;
+        latency::add(&mut self.read_counts, &step.read_counts);
+        latency::add(&mut self.write_counts, &step.write_counts);
+    }
+
+    /// The time that the samples cover, in milliseconds.
+    pub fn lasted_ms(&self) -> u64 {
+        self.lasted_ms
     }
 
     /// Whether the slot has no samples.

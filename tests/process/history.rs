@@ -1,7 +1,8 @@
 //! The history of load, events, settings and backup runs in real clusters, mostly read through REST.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::process::{Command, Stdio};
 
 use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::id::ShardId;
@@ -13,7 +14,7 @@ use nodenomad_net::wire::{
 use serde_json::{Value, json};
 
 use crate::support::Cluster;
-use crate::support::commands::{eventually, fails, succeeds};
+use crate::support::commands::{eventually, fails, run, succeeds};
 
 /// Calls the REST API of the first node.
 struct Rest {
@@ -244,4 +245,104 @@ fn malformed_queries_are_rejected() {
     for path in ["/v1/history", "/v1/events", "/v1/config/history"] {
         assert_eq!((monitor.call("GET", path).0, reader.call("GET", path).0), (200, 403), "{path}");
     }
+}
+
+/// The kind, the user and the text of each event that the command lists.
+fn listed(cluster: &Cluster, options: &str) -> Vec<String> {
+    let events = succeeds(cluster, &format!("events {options} -o json")).json();
+    let line = |it: &Value| ["kind", "user", "text"].map(|name| it[name].as_str().unwrap_or("-")).join(" ");
+    events.as_array().unwrap().iter().map(line).collect()
+}
+
+#[test]
+fn events_name_restarts_settings_and_their_users_without_a_quorum() {
+    let mut cluster = Cluster::start(2, "");
+    cluster.wait_until_healthy();
+    succeeds(&cluster, "config set slow_ms 5ms");
+    cluster.nodes[0].kill();
+    cluster.nodes[0].restart();
+    eventually(|| listed(&cluster, "--since 1h --node n1").iter().any(|it| it.contains("n1 restarted")));
+    eventually(|| {
+        let top = run(&cluster, "top --once --screen activity");
+        top.text().contains("n1 restarted") && top.text().contains("slow_ms changed")
+    });
+
+    cluster.nodes[1].kill();
+    let change = "setting.changed admin slow_ms changed to 5ms (was the default)";
+    assert!(listed(&cluster, "--user admin").contains(&change.to_owned()));
+    assert_eq!(listed(&cluster, "--kind setting -n 1"), [change]);
+    assert!(listed(&cluster, "--kind setting --until 1h").is_empty());
+    for mistake in ["--kind settings", "--since yesterday", "--since 1h --until 2h", "--until 1h --follow"] {
+        fails(&cluster, &format!("events {mistake}"), 2);
+    }
+}
+
+#[test]
+fn followed_events_are_printed_once() {
+    let cluster = Cluster::single();
+    let mut command = cluster.command(&["events", "--follow", "--kind", "setting", "-n", "1", "-o", "raw"]);
+    succeeds(&cluster, "config set slow_ms 4ms");
+    succeeds(&cluster, "config set slow_ms 5ms");
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let mut printed = vec![lines.next().unwrap().unwrap()];
+    for value in ["6ms", "7ms"] {
+        succeeds(&cluster, &format!("config set slow_ms {value}"));
+        printed.push(lines.next().unwrap().unwrap());
+    }
+    child.kill().unwrap();
+    child.wait().unwrap();
+    let values: Vec<&str> = printed.iter().map(|line| line.split(' ').nth(3).unwrap()).collect();
+    assert_eq!(values, ["5ms", "6ms", "7ms"]);
+}
+
+/// Puts the word `planted` into keys, values, a shard's bound, a class, a job, a backup location and the node's log.
+fn plant_secrets(cluster: &Cluster) {
+    for line in [
+        "config set slow_ms 0",
+        "kv put plantedkey plantedvalue",
+        "kv put plantedjob1 plantedvalue",
+        "shard split s1 --at plantedbound",
+        "class set plantedclass ephemeral",
+        "class set planted`class persistent ttl=1h",
+        "kv del --prefix plantedjob --yes",
+        &format!("backup now {}", cluster.dir().join("plantedplace").display()),
+    ] {
+        succeeds(cluster, line);
+    }
+    let all = succeeds(cluster, "events -o json").json().to_string();
+    assert!(["plantedclass", "plantedjob", "plantedplace"].iter().all(|it| all.contains(it)), "{all}");
+    assert!(cluster.logs().contains("plantedclass"));
+}
+
+#[test]
+fn neither_a_bundle_nor_the_events_of_a_monitor_have_keys_or_credentials() {
+    let cluster = Cluster::single();
+    let (monitor, admin) = (Rest::new(&cluster, "ann", "monitor"), Rest::new(&cluster, "bob", "admin"));
+    plant_secrets(&cluster);
+    eventually(|| monitor.events("kind=shard.split").len() > 1);
+    let seen = json!(monitor.events("limit=1000")).to_string();
+    assert!(seen.contains("slow_ms changed") && !seen.contains("planted"), "{seen}");
+    assert!(
+        monitor.events("kind=audit").is_empty() && !admin.events("kind=audit.change&user=admin").is_empty()
+    );
+
+    let file = cluster.dir().join("bundle.tar.gz");
+    succeeds(&cluster, &format!("debug bundle --file {}", file.display()));
+    let content =
+        String::from_utf8(Command::new("tar").arg("-xzOf").arg(file).output().unwrap().stdout).unwrap();
+    for part in [
+        "\"topic\"",
+        "key_order",
+        "set the class of [removed]",
+        "undo_window_ms",
+        "nodenomad_",
+        "prefix=[removed]",
+    ] {
+        assert!(content.contains(part), "{part} is missing");
+    }
+    let secrets = ["planted", &monitor.token, &admin.token, "PRIVATE KEY"];
+    let leaks: Vec<&str> =
+        content.lines().filter(|line| secrets.iter().any(|it| line.contains(it))).collect();
+    assert!(leaks.is_empty(), "{leaks:#?}");
 }

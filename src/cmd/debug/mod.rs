@@ -3,6 +3,7 @@
 //! Guarantees: inspection writes nothing and takes no lock, so it is safe on files that must be preserved. It detects
 //! the same damage that node startup would. Does not repair anything.
 
+mod bundle;
 mod flame_graph;
 mod profile;
 mod slow;
@@ -22,16 +23,21 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::table;
 
-/// Find slow requests, profile a node, or verify its files
+/// Find slow requests, profile, report a bug, or verify files
 ///
-/// `slow` and `profile` ask running nodes. The other commands read a node's data directory, or a copy of it, and
-/// verify every checksum. They change nothing, and exit with code 0 if the files are intact and 7 if damage was
+/// `slow`, `profile` and `bundle` ask running nodes. The other commands read a node's data directory, or a copy of
+/// it, and verify every checksum. They change nothing, and exit with code 0 if the files are intact and 7 if damage was
 /// found. On a running node, data that is still being written can be misreported as damaged.
 #[derive(Debug, Subcommand)]
 pub enum Debug {
+    #[command(add = crate::input::effect::ReadOnly)]
     Slow(slow::Slow),
+    #[command(add = crate::input::effect::ReadOnly)]
     Profile(profile::Profile),
+    #[command(add = crate::input::effect::ReadOnly)]
+    Bundle(bundle::Bundle),
     /// Check the write-ahead log and show which replicas lost data
+    #[command(add = crate::input::effect::ReadOnly)]
     Wal {
         /// The node's data directory
         #[arg(value_parser = path_parser())]
@@ -40,6 +46,7 @@ pub enum Debug {
         access: OfflineArgs,
     },
     /// Verify each replica's data file and show its contents
+    #[command(add = crate::input::effect::ReadOnly)]
     Store {
         /// The node's data directory
         #[arg(value_parser = path_parser())]
@@ -48,6 +55,7 @@ pub enum Debug {
         access: OfflineArgs,
     },
     /// Check replicas against the log and show what startup would do
+    #[command(add = crate::input::effect::ReadOnly)]
     Shard {
         /// The node's data directory
         #[arg(value_parser = path_parser())]
@@ -107,6 +115,7 @@ impl Debug {
         let sound = match self {
             Debug::Slow(slow) => return slow.run(global).await,
             Debug::Profile(profile) => return profile.run(global).await,
+            Debug::Bundle(bundle) => return bundle.run(global).await,
             Debug::Wal { ref dir, ref access } => {
                 let report = wal(&inspect(dir, access, true).await?, dir)?;
                 let view = wal_view(&report);

@@ -1,11 +1,17 @@
 //! Logging setup: human-readable or JSON lines, always on stderr.
 //!
-//! Logging is initialized once, before anything logs. This module does not rotate or ship log files.
+//! Logging is initialized once, before anything logs. This module does not rotate or ship log files. A copy of
+//! each line, without the fields that can hold users' data, is kept for `nomad debug bundle`.
 
 use std::io;
+use std::time::SystemTime;
 
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt;
+use nodenomad_node::features::history_recorder::recent_log;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
@@ -34,6 +40,12 @@ const TARGETS: &[(&str, &str)] = &[
     ("tui", "tui"),
 ];
 
+/// The fields that hold only IDs, counts or names that this program defines.
+const PLAIN_FIELDS: &str = "shard shards node nodes replica child left right job plan migration setting stage worker \
+    from to add remove address version index applied segment offset count bytes ms";
+/// The crates that know no keys, so that their errors contain none.
+const KEYLESS_TARGETS: [&str; 2] = ["nodenomad_wal", "nodenomad_machine"];
+
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -54,10 +66,60 @@ pub fn start(ui: &Ui, format: LogFormat, level: &str) -> Result<(), Failure> {
     let lines = fmt().with_env_filter(filter).with_writer(io::stderr).with_ansi(ui.is_colored());
     // A second initialization has no effect. Only tests initialize twice.
     let _ = match format {
-        LogFormat::Human => lines.try_init(),
-        LogFormat::Json => lines.json().flatten_event(true).with_ansi(false).try_init(),
+        LogFormat::Human => lines.finish().with(RedactedCopy).try_init(),
+        LogFormat::Json => {
+            lines.json().flatten_event(true).with_ansi(false).finish().with(RedactedCopy).try_init()
+        }
     };
     Ok(())
+}
+
+/// Copies lines to [`recent_log`]. Debug lines and those of other libraries can contain anything, and are omitted.
+struct RedactedCopy;
+
+impl<S: Subscriber> Layer<S> for RedactedCopy {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        if level <= Level::INFO && target.starts_with("nodenomad") {
+            let text = format!("{} {level} {target}:", humantime::format_rfc3339_millis(SystemTime::now()));
+            let mut line =
+                RedactedLine { text, is_keyless: KEYLESS_TARGETS.iter().any(|it| target.starts_with(it)) };
+            event.record(&mut line);
+            recent_log::push(&line.text);
+        }
+    }
+}
+
+struct RedactedLine {
+    text: String,
+    is_keyless: bool,
+}
+
+impl Visit for RedactedLine {
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.text += &format!(" {field}={value}");
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
+        self.text += &match field.name() {
+            "message" => format!(" {}", redact(&format!("{value:?}"))),
+            name if (self.is_keyless && name == "error") || PLAIN_FIELDS.split(' ').any(|it| it == name) => {
+                format!(" {name}={value:?}")
+            }
+            name => format!(" {name}={REMOVED}"),
+        };
+    }
+}
+
+/// What replaces text that can contain users' data.
+pub const REMOVED: &str = "[removed]";
+
+/// Cuts a sentence off at its first quotation, path or URL, which can be a key or contain a credential.
+pub fn redact(sentence: &str) -> String {
+    let is_plain = |word: &&str| !word.trim_end_matches("/s").contains(['`', '"', '/', '\\', '\n']);
+    let words: Vec<&str> = sentence.split(' ').collect();
+    let plain = words.iter().copied().take_while(is_plain).count();
+    [&words[..plain], if plain < words.len() { &[REMOVED][..] } else { &[][..] }].concat().join(" ")
 }
 
 /// Expands `level` into the directives of the filter. openraft warns about a silent node at every heartbeat, so it
@@ -108,6 +170,19 @@ mod tests {
     fn openraft_logs_only_errors_unless_named() {
         assert_eq!(directives("info"), "info,openraft=error");
         assert_eq!(directives("info,openraft=debug"), "info,openraft=debug");
+    }
+
+    #[test]
+    fn the_copy_of_a_line_has_no_text_of_users() {
+        tracing::subscriber::with_default(fmt().with_writer(io::sink).finish().with(RedactedCopy), || {
+            tracing::warn!(shard = %"s1", error = %"secret", key = ?b"secret", "copy test of `a secret` at 1 MiB/s");
+            tracing::info!(target: "openraft", "copy test secret");
+        });
+        let lines = recent_log::lines();
+        let copied: Vec<&String> = lines.iter().filter(|line| line.contains("copy test")).collect();
+        let expected = ": copy test of [removed] shard=s1 error=[removed] key=[removed]";
+        assert!(copied.len() == 1 && copied[0].ends_with(expected), "{copied:?}");
+        assert_eq!(["at 1 MiB/s", "to s3://a:b@c now"].map(redact), ["at 1 MiB/s", "to [removed]"]);
     }
 
     /// Whether `level` selects a debug line of this target.

@@ -150,6 +150,9 @@ impl Node {
             http_refused: OnceLock::new(),
             started_ms,
         }));
+        // The metrics own the request handler, so a strong reference would be a cycle.
+        let exported = Arc::downgrade(&metrics);
+        requests.history.export_metrics(move || exported.upgrade().map(|it| it.text()).unwrap_or_default());
         let node = Node {
             member: deps.member,
             shards,
@@ -390,6 +393,7 @@ fn prepare_requests(
         limiter: Arc::new(RequestLimiter::new(&deps.budgets)),
         admission: Admission::new(deps.exec),
         slow_log: Arc::default(),
+        clients: Arc::new(crate::counters::client_activity::ClientActivity::new(deps.exec.processors())),
         outdated: OnceLock::new(),
         metadata_caught_up: OnceLock::new(),
         metadata_applied: watch::Sender::default(),
@@ -466,7 +470,7 @@ fn own_record(deps: &NodeDeps, now_ms: u64) -> NodeRecord {
         state: "member".to_owned(),
         meta_replica: deps.member.meta_replica.0,
         versions: deps.store.versions.supported().to_wire(),
-        last_action: None,
+        ..NodeRecord::default()
     }
 }
 
@@ -487,11 +491,13 @@ async fn accept(
         let Some(connection) = connection else { return };
         let limits = ServeLimits::for_class(connection.class());
         let connection_guard = front.0.recent_clients.track(&*connection);
+        let closer = front.0.allow_disconnect(&connection);
         let token_hold = front.0.reports.tokens().hold_for(&*connection);
         let served = serve(connection, Arc::new(front.clone()), exec, limits, counts.clone());
         exec.spawn(async move {
             served.await;
             drop(connection_guard);
+            drop(closer);
             drop(token_hold);
         });
     }

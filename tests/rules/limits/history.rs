@@ -2,7 +2,8 @@
 
 use nodenomad_model::metadata::{backup_runs, setting_history};
 use nodenomad_model::reports::{load_history, timeline};
-use nodenomad_node::features::history_recorder::{READERS_MAX, files, recorder};
+use nodenomad_node::features::audit::files::SCAN_MAX_BYTES;
+use nodenomad_node::features::history_recorder::{READERS_MAX, files, recent_log, recorder};
 
 use super::{NO_TEST, Row, bytes, ms};
 
@@ -31,6 +32,24 @@ pub fn rows() -> Vec<Row> {
             timeline::PAGE_EVENTS_MAX.to_string(),
             "the request is rejected",
             "process::history::malformed_queries_are_rejected",
+        ),
+        (
+            "end of each node's audit log that `nomad events` searches",
+            bytes(SCAN_MAX_BYTES),
+            "older entries are only in the node's files",
+            NO_TEST,
+        ),
+        (
+            "age of a node's history of its heaviest clients",
+            ms(files::CLIENTS_RESOLUTION.kept_ms),
+            "older minutes are overwritten",
+            NO_TEST,
+        ),
+        (
+            "log lines of each node in `nomad debug bundle`",
+            recent_log::LINES_MAX.to_string(),
+            "the oldest are dropped",
+            NO_TEST,
         ),
         (
             "internal: open alerts per node",

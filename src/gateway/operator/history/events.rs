@@ -1,15 +1,19 @@
-//! `GET /v1/events`: the merged timelines of all nodes, with keyset pagination.
+//! `GET /v1/events`: the merged events of all nodes, with keyset pagination.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use nodenomad_admin::events::{self, EventList};
 use nodenomad_api::{Call, Json, Problem, Query};
-use nodenomad_model::reports::timeline::{NewestEvents, PAGE_EVENTS_MAX};
+use nodenomad_gateway::RequiredPermission;
+use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::reports::timeline::PAGE_EVENTS_MAX;
 use nodenomad_model::wire::TimelineEvent;
-use nodenomad_net::wire::{EventQuery, history_request};
+use nodenomad_net::wire::EventQuery;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::members::{MissingNode, Scope, count_within, gather, members};
+use super::members::{MissingNode, Scope, count_within, member_timeout, missing_nodes};
+use crate::admin::{ForCaller, Warned};
 use crate::values::{MigrationName, NodeName, Quantity, ShardName};
 
 const LIMIT_DEFAULT: u32 = 100;
@@ -26,9 +30,13 @@ pub(super) struct EventParameters {
     /// Returns only events that involve this shard, which need not exist any more.
     #[param(inline, nullable = false)]
     shard: Option<ShardName>,
-    /// Up to 32 comma-separated kinds, each complete or up to its dot.
+    /// Up to 32 comma-separated kinds, each complete or up to its dot. The default is all kinds except `audit.login`
+    /// and `audit.refused`.
     #[param(example = "migration,alert", nullable = false)]
     kind: Option<String>,
+    /// Returns only events that this user has caused.
+    #[param(example = "ann", nullable = false)]
+    user: Option<String>,
     /// Omits events before this time, and alerts that ended before it, in milliseconds since 1970.
     #[param(inline, nullable = false)]
     from_ms: Option<Quantity>,
@@ -59,7 +67,9 @@ struct TimelineEntry {
     at_ms: u64,
     /// `shard.split`, `shard.merged`, `shard.leader`, `shard.replicas`, `migration.started`, `migration.paused`,
     /// `migration.resumed`, `migration.finished`, `migration.canceled`, `migration.failed`, `migration.undone`,
-    /// `node.joined`, `node.state`, `node.removed` or `alert`. Later releases can add kinds.
+    /// `node.joined`, `node.state`, `node.removed`, `node.started`, `node.upgraded`, `cluster.upgraded`,
+    /// `shard.repaired`, `setting.changed`, `job.started`, `job.ended`, `audit.change`, `audit.login`,
+    /// `audit.refused` or `alert`. Later releases can add kinds.
     kind: String,
     text: String,
     shards: Vec<ShardName>,
@@ -85,12 +95,13 @@ struct AlertPeriod {
 /// List events and alerts
 ///
 /// Returns the timeline of the cluster, of one node or of one shard. Needs the `monitor` permission, and no quorum.
+/// Entries of the audit log are included if the caller also has `access`.
 #[utoipa::path(get, path = "/v1/events", operation_id = "listEvents", tag = "History", params(EventParameters),
     responses((status = 200, description = "The newest matching events", body = EventPage)))]
 pub(super) async fn list_events(
     call: Call,
     Query(parameters): Query<EventParameters>,
-) -> Result<Json<EventPage>, Problem> {
+) -> Result<Warned<Json<EventPage>>, Problem> {
     let scope = Scope::new(parameters.node, parameters.shard)?;
     let limit = count_within("limit", parameters.limit.unwrap_or(LIMIT_DEFAULT), PAGE_EVENTS_MAX as u32)?;
     let kinds: Vec<String> =
@@ -108,19 +119,16 @@ pub(super) async fn list_events(
         from_ms: parameters.from_ms.map_or(0, |from_ms| from_ms.0),
         before_ms,
         before_text: before_text.unwrap_or_default(),
-        // The additional event shows whether another page follows.
-        limit: limit + 1,
+        limit,
+        user: parameters.user.unwrap_or_default(),
+        omits_leaders: false,
+        includes_audit: call.caller().is_allowed(RequiredPermission::Cluster(Verb::Access)),
     };
-    let (mut newest, nodes) = (NewestEvents::new(query.limit as usize), members(&call).await);
-    let missing = gather(&call, nodes, history_request::Query::Events(query), |reply| {
-        reply.events.into_iter().for_each(|event| newest.add(event));
-    });
-    let missing = missing.await?;
-    let mut events = newest.into_vec();
-    let has_more = events.len() > limit as usize;
-    events.truncate(limit as usize);
+    let outcome = events::list(call.client(), query, member_timeout(&call)).await.for_caller(&call)?;
+    let EventList { events, has_more, missing } = outcome.result;
     let next = events.last().filter(|_| has_more).map(format_page);
-    Ok(Json(EventPage { events: events.into_iter().map(TimelineEntry::from).collect(), next, missing }))
+    let events = events.into_iter().map(TimelineEntry::from).collect();
+    Ok(Warned(outcome.warnings, Json(EventPage { events, next, missing: missing_nodes(&missing) })))
 }
 
 fn format_page(last: &TimelineEvent) -> String {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use nodenomad_admin::events::{gather, members};
 use nodenomad_api::{Call, Code, Json, Problem, Query};
 use nodenomad_model::reports::latency::FINE;
 use nodenomad_model::reports::load_history::{
@@ -12,7 +13,8 @@ use nodenomad_net::wire::{LoadQuery, history_request};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::members::{MissingNode, Scope, count_within, gather, members};
+use super::members::{MissingNode, Scope, count_within, member_timeout, missing_nodes};
+use crate::admin::ForCaller;
 use crate::values::{NodeName, Quantity, ShardName};
 
 const SPAN_DEFAULT: &str = "1h";
@@ -114,7 +116,7 @@ pub(super) async fn load_history(
     let Window { start_ms, step_ms, points } = Window::covering(resolutions, now_ms, end_ms, span_ms, points);
 
     // Any member may have led a shard in the past.
-    let mut nodes = members(&call).await;
+    let mut nodes = members(call.client()).await;
     if let Some(node) = scope.node() {
         if !nodes.contains(&node) {
             return Err(Problem::new(Code::NotFound, format!("{node} is not a member of the cluster")));
@@ -124,13 +126,14 @@ pub(super) async fn load_history(
     let query = LoadQuery { shard: scope.shard().map(|shard| shard.0), start_ms, step_ms, points };
     let add = if query.shard.is_some() { LoadStep::add_replica } else { LoadStep::add_node };
     let (mut sums, mut reporting) = (vec![LoadStep::default(); points as usize], vec![0; points as usize]);
-    let missing = gather(&call, nodes, history_request::Query::Load(query), |reply| {
+    let query = history_request::Query::Load(query);
+    let missing = gather(call.client(), nodes, query, member_timeout(&call), |reply| {
         for ((sum, nodes), load) in sums.iter_mut().zip(&mut reporting).zip(&reply.points) {
             add(sum, load);
             *nodes += u32::from(load.covered_ms > 0);
         }
     });
-    let missing = missing.await?;
+    let missing = missing_nodes(&missing.await.for_caller(&call)?);
     let series = series.into_iter().map(|(name, value)| (name.to_owned(), column(&sums, value))).collect();
     Ok(Json(LoadHistory { scope: name, start_ms, step_ms, points, series, reporting, missing }))
 }

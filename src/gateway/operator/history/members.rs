@@ -1,21 +1,14 @@
-//! Scatter-gather of a history query over the members of the cluster.
+//! The parameters and results that the history endpoints share.
 
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::values::{NodeName, ShardName};
+use nodenomad_admin::events::{MEMBER_TIMEOUT, Missing, because};
 use nodenomad_api::{Call, Problem};
-use nodenomad_client::Error;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_net::wire::{HistoryReply, history_request::Query};
-
-/// How long a member has to respond. A dead member delays every response by this much.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of members that are queried at the same time.
-const CONCURRENT_MEMBERS: usize = 32;
 
 /// What a query is about.
 #[derive(Clone, Copy)]
@@ -59,39 +52,14 @@ pub(super) fn count_within(parameter: &str, count: u32, max: u32) -> Result<u32,
     }
 }
 
-/// The current members, as far as any reachable member knows them.
-pub(super) async fn members(call: &Call) -> Vec<NodeId> {
-    let map = call.client().refresh().await.unwrap_or_else(|_| call.client().map());
-    map.members().map(|(node, _)| node).collect()
+/// How long a member has to respond.
+pub(super) fn member_timeout(call: &Call) -> Duration {
+    MEMBER_TIMEOUT.min(call.timeout())
 }
 
-/// Passes each node's response to `add`, and returns the nodes that gave none.
-pub(super) async fn gather(
-    call: &Call,
-    nodes: Vec<NodeId>,
-    query: Query,
-    mut add: impl FnMut(HistoryReply),
-) -> Result<Vec<MissingNode>, Problem> {
-    let ask = |node: NodeId| {
-        let (client, query) = (call.client().clone(), query.clone());
-        let timeout = MEMBER_TIMEOUT.min(call.timeout());
-        async move { (node, client.node_history(node, query, timeout).await) }
-    };
-    let (mut responses, mut missing) =
-        (stream::iter(nodes).map(ask).buffered(CONCURRENT_MEMBERS), Vec::new());
-    while let Some((node, response)) = responses.next().await {
-        let because = match response {
-            Ok(reply) => {
-                add(reply);
-                continue;
-            }
-            Err(error @ Error::Forbidden(_)) => {
-                return Err(Problem::from_error("cannot read the history", &error));
-            }
-            Err(Error::Unreachable(_) | Error::TimedOut(_)) => "the node is not responding".to_owned(),
-            Err(error) => error.cause().to_string(),
-        };
-        missing.push(MissingNode { node: NodeName(node.0), because });
-    }
-    Ok(missing)
+pub(super) fn missing_nodes(missing: &Missing) -> Vec<MissingNode> {
+    missing
+        .iter()
+        .map(|(node, error)| MissingNode { node: NodeName(node.0), because: because(error) })
+        .collect()
 }

@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use crate::clock::time::Timestamp;
 use crate::data::key::Key;
 use crate::id::{MigrationId, NodeId, ShardId};
 use crate::metadata::map::{Node, NodeState, ShardMap};
 use crate::wire::{
-    Alert, Attribution, Direction, JobRecord, Migration, MigrationEnd, MigrationRecord, SplitJob,
-    TimelineEvent,
+    Alert, Attribution, Direction, JobRecord, Migration, MigrationEnd, MigrationRecord, SettingChange,
+    SplitJob, TimelineEvent,
 };
 
 /// Maximum number of events in one page.
@@ -25,6 +26,15 @@ pub const ALERT_EXPIRES_MS: u64 = 30_000;
 
 /// The kind of an event that records a new leader of a shard.
 pub const LEADER_KIND: &str = "shard.leader";
+/// The kind of an event that records the start of a node's process.
+pub const START_KIND: &str = "node.started";
+/// All kinds of events.
+pub const KINDS: &str = "alert audit.change audit.login audit.refused cluster.upgraded job.started job.ended \
+    migration.started migration.paused migration.resumed migration.finished migration.canceled migration.failed \
+    migration.undone node.joined node.started node.upgraded node.state node.removed setting.changed shard.split \
+    shard.merged shard.leader shard.replicas shard.repaired";
+/// The reason of a split at an end of a class's prefix. A reader of events may not be allowed to know that prefix.
+pub const CLASS_SPLIT_REASON: &str = "a data class needs its own shards";
 
 /// The records of the cluster metadata that the shard map lacks.
 pub trait MetadataRecords {
@@ -68,6 +78,56 @@ pub fn events_between(
     events
 }
 
+/// Returns the events whose time is in no record. Nodes could disagree on that time, so only the meta leader keeps them.
+pub fn untimed_events_between(before: &ShardMap, after: &ShardMap) -> Vec<TimelineEvent> {
+    let (at_ms, from, to) = (after.version().ms(), before.cluster_version(), after.cluster_version());
+    let upgrade = (from < to && before.members().next().is_some())
+        .then(|| event(at_ms, "cluster.upgraded", format!("the cluster version rose from {from} to {to}")));
+    let repair = |job: &JobRecord| {
+        let (shard, added) = (after.shard(ShardId(job.shard))?, job.add.as_ref()?);
+        let has_ended = after.job(shard.id).is_none_or(|it| it.id != job.id);
+        let is_repair = matches!(job.reason.as_str(), "damaged" | "repair");
+        let text = format!("{} was repaired with a new replica on {}", shard.id, NodeId(added.node));
+        (is_repair && has_ended && shard.voters().any(|it| it.id.0 == added.replica)).then(|| TimelineEvent {
+            shards: vec![job.shard],
+            nodes: vec![added.node],
+            reason: job_reason(job),
+            ..event(at_ms, "shard.repaired", text)
+        })
+    };
+    before.jobs().filter_map(repair).chain(upgrade).collect()
+}
+
+/// Returns the events of a node's start. `last` is that of its previous start, which releases before 0.6.0 did not
+/// record.
+pub fn start_events(
+    at_ms: u64,
+    node: NodeId,
+    release: &str,
+    has_run: bool,
+    last: Option<&TimelineEvent>,
+) -> Vec<TimelineEvent> {
+    let of_node =
+        |kind, what| TimelineEvent { nodes: vec![node.0], ..event(at_ms, kind, format!("{node} {what}")) };
+    let verb = if has_run { "restarted" } else { "started" };
+    let earlier = last.and_then(|last| last.text.rsplit(' ').next()).unwrap_or("an earlier release");
+    let upgrade = (has_run && earlier != release)
+        .then(|| of_node("node.upgraded", format!("changed from {earlier} to {release}")));
+    [of_node(START_KIND, format!("{verb} with release {release}"))].into_iter().chain(upgrade).collect()
+}
+
+/// Returns the event of a change in the history of settings.
+pub fn setting_event(change: &SettingChange) -> TimelineEvent {
+    let (old, new) = change.shown_values();
+    let [old, new] = [old, new].map(|value| value.unwrap_or_else(|| "the default".to_owned()));
+    // The new value comes first, because a narrow screen cuts off the end.
+    let text = format!("{} changed to {new} (was {old})", change.name);
+    TimelineEvent {
+        user: change.user.clone(),
+        ..event(Timestamp(change.stamp).ms(), "setting.changed", text)
+    }
+}
+
 /// Returns the event that `leader` has become the leader of a shard.
 pub fn leader_event(at_ms: u64, shard: ShardId, leader: NodeId, previous: Option<NodeId>) -> TimelineEvent {
     let text = match previous {
@@ -78,7 +138,8 @@ pub fn leader_event(at_ms: u64, shard: ShardId, leader: NodeId, previous: Option
     TimelineEvent { shards: vec![shard.0], nodes, ..event(at_ms, LEADER_KIND, text) }
 }
 
-fn event(at_ms: u64, kind: &str, text: String) -> TimelineEvent {
+/// Returns an event without IDs, a user or a reason.
+pub fn event(at_ms: u64, kind: &str, text: String) -> TimelineEvent {
     TimelineEvent { at_ms, kind: kind.to_owned(), text, ..TimelineEvent::default() }
 }
 
@@ -146,13 +207,7 @@ pub(crate) fn split_reason(split: &SplitJob, map: &ShardMap) -> String {
     }
     let at = Key::from_internal(split.at.clone()).ok();
     match at.and_then(|at| map.classes().boundary_owner(&at)) {
-        Some(owner) => {
-            format!(
-                "the class {} of `{}` needs its own shards",
-                owner.class.preset.name(),
-                owner.prefix.escape_ascii()
-            )
-        }
+        Some(_) => CLASS_SPLIT_REASON.to_owned(),
         None => "the shard was too large or too busy".to_owned(),
     }
 }
@@ -334,6 +389,16 @@ impl TimelineEvent {
         self.alert.map_or(self.at_ms, |alert| alert.until_ms)
     }
 
+    /// Whether the event is an alert whose problem lasts.
+    pub fn is_open(&self) -> bool {
+        self.alert.is_some_and(|alert| alert.is_open)
+    }
+
+    /// Whether the event is a new leader of a user shard. One restart can cause thousands of them.
+    pub fn is_leader_change(&self) -> bool {
+        self.kind == LEADER_KIND && self.shards != [ShardId::META.0]
+    }
+
     /// Closes an alert that its node no longer confirms.
     pub fn expire(&mut self, now_ms: u64) {
         if let Some(alert) = &mut self.alert {
@@ -360,10 +425,10 @@ impl NewestEvents {
         NewestEvents { limit, events: BTreeMap::new() }
     }
 
-    /// Adds an event. Of two copies, the one that names a user or was confirmed later is kept.
+    /// Adds an event. Of two copies, the one that names a user, was confirmed later or has ended is kept.
     pub fn add(&mut self, event: TimelineEvent) {
         let key = (event.at_ms, event.text.clone());
-        let detail = |event: &TimelineEvent| (!event.user.is_empty(), event.until_ms());
+        let detail = |event: &TimelineEvent| (!event.user.is_empty(), event.until_ms(), !event.is_open());
         if self.events.get(&key).is_none_or(|known| detail(known) < detail(&event)) {
             self.events.insert(key, event);
         }
@@ -375,6 +440,12 @@ impl NewestEvents {
     /// Returns the events, newest first.
     pub fn into_vec(self) -> Vec<TimelineEvent> {
         self.events.into_values().rev().collect()
+    }
+}
+
+impl Extend<TimelineEvent> for NewestEvents {
+    fn extend<I: IntoIterator<Item = TimelineEvent>>(&mut self, events: I) {
+        events.into_iter().for_each(|event| self.add(event));
     }
 }
 

@@ -1,10 +1,9 @@
 use prost::Message;
 
 use super::*;
-use crate::clock::time::Timestamp;
 use crate::metadata::class::{Class, Classes, PrefixClass, Preset};
 use crate::metadata::system::SystemKey;
-use crate::wire::{MergeJob, ReplicaRecord, ShardRecord};
+use crate::wire::{MergeJob, ReplicaRecord, ReplicaRole, ShardRecord};
 
 struct Ended(Option<MigrationRecord>);
 
@@ -114,13 +113,38 @@ fn splits_and_merges_are_events_only_if_they_take_effect() {
 }
 
 #[test]
+fn a_start_with_another_release_is_also_an_upgrade() {
+    let start = |release, has_run, last| start_events(1, NodeId(2), release, has_run, last);
+    let texts = |events: Vec<TimelineEvent>| events.into_iter().map(|it| it.text).collect::<Vec<_>>();
+    let first = start("0.6.0", false, None);
+    assert_eq!(texts(first.clone()), ["n2 started with release 0.6.0"]);
+    assert_eq!(texts(start("0.6.0", true, first.first())), ["n2 restarted with release 0.6.0"]);
+    assert_eq!(texts(start("0.6.1", true, first.first()))[1], "n2 changed from 0.6.0 to 0.6.1");
+    assert_eq!(texts(start("0.6.0", true, None))[1], "n2 changed from an earlier release to 0.6.0");
+}
+
+#[test]
+fn a_repair_is_an_event_once_its_replica_votes() {
+    let added = ReplicaRecord { node: 3, replica: 9, role: ReplicaRole::RoleVoter.into() };
+    let job = |reason: &str| JobRecord { add: Some(added), reason: reason.to_owned(), ..job() };
+    let start = Key::FIRST_USER.to_bytes();
+    let record = ShardRecord { shard: 1, start, replicas: vec![added], ..ShardRecord::default() };
+    let repaired =
+        ShardMap::from_rows([(SystemKey::Shard(ShardId(1)).key(), record.encode_to_vec(), Timestamp(1))])
+            .unwrap();
+    let events = |reason, after| untimed_events_between(&map(&[1], Some(&job(reason))), after);
+    assert_eq!(events("damaged", &repaired)[0].text, "s1 was repaired with a new replica on n3");
+    let rolled_back = map(&[1], None);
+    assert_eq!((events("grow", &repaired), events("damaged", &rolled_back)), (vec![], vec![]));
+}
+
+#[test]
 fn a_split_names_its_cause() {
     let mut classes = Classes::default();
     classes.insert(PrefixClass::new(b"/cache/", Class::preset(Preset::Ephemeral)).unwrap());
-    let for_class = "the class ephemeral of `/cache/` needs its own shards";
     for (at, by_itself, reason) in [
-        ("/cache/", true, for_class),
-        ("/cache0", true, for_class),
+        ("/cache/", true, CLASS_SPLIT_REASON),
+        ("/cache0", true, CLASS_SPLIT_REASON),
         ("/cache/m", true, "the shard was too large or too busy"),
         ("/cache/", false, REQUESTED),
     ] {

@@ -19,6 +19,11 @@ const FREE_MIN_BYTES: u64 = 64 << 20;
 /// Upper bound on the length of a line, in bytes. All fields of a line are bounded.
 const LINE_MAX_BYTES: u64 = 1024;
 
+/// A scan reads at most this many bytes, from the end of the log.
+pub const SCAN_MAX_BYTES: u64 = 16 << 20;
+/// The bytes that a scan reads at once.
+const CHUNK_BYTES: u64 = 64 << 10;
+
 const DIR: &str = "audit";
 const SUFFIX: &str = ".jsonl";
 
@@ -78,6 +83,29 @@ impl AuditFiles {
         }
         last.reverse();
         last
+    }
+
+    /// Visits the lines, newest first, until `visit` returns `false`. A line can be empty or partial.
+    pub fn scan_backward(&self, mut visit: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
+        let mut scanned = 0;
+        for number in self.numbers()?.into_iter().rev() {
+            let file = self.disk.open(&path(number), false)?;
+            let mut end = file.len()?;
+            while end > 0 {
+                let start = end.saturating_sub(CHUNK_BYTES);
+                let mut bytes = vec![0; (end - start) as usize];
+                file.read_at(start, &mut bytes)?;
+                // The chunk can begin within a line, which is left to the next chunk.
+                let skipped = bytes.iter().position(|byte| *byte == b'\n').filter(|_| start > 0).unwrap_or(0);
+                (scanned, end) = (scanned + bytes.len() as u64, start + skipped as u64);
+                if !bytes[skipped..].rsplit(|byte| *byte == b'\n').all(&mut visit)
+                    || scanned >= SCAN_MAX_BYTES
+                {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns at least the last `lines` lines of a file, or all of them if it has fewer.

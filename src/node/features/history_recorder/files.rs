@@ -4,8 +4,9 @@
 //! |---|---|---|
 //! | `load-<step>s` | `LoadStep` of the node | step since 1970 |
 //! | `shards/<shard>-<step>s` | `LoadStep` of a shard | step since 1970 |
-//! | `events` | `TimelineEvent`, except leader changes | order of arrival |
-//! | `leaders` | `TimelineEvent` of a leader change | order of arrival |
+//! | `clients` | `PastClients` | minute since 1970 |
+//! | `events` | `TimelineEvent`, except those in `leaders` | order of arrival |
+//! | `leaders` | `TimelineEvent` of a user shard's leader change | order of arrival |
 //!
 //! A measurement is added to the stored step at each resolution, so downsampling needs no state in memory. Leader
 //! changes have their own file, because one restart can cause thousands, which must not displace operators' actions.
@@ -17,11 +18,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nodenomad_machine::disk::{Disk, EntryMetadata};
-use nodenomad_model::id::ShardId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::reports::load_history::{NODE_RESOLUTIONS, Resolution, SHARD_RESOLUTIONS, Window};
-use nodenomad_model::reports::timeline::{LEADER_KIND, NewestEvents, PAGE_EVENTS_MAX};
+use nodenomad_model::reports::timeline::{NewestEvents, PAGE_EVENTS_MAX, START_KIND, start_events};
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
-use nodenomad_net::wire::EventQuery;
+use nodenomad_net::wire::{EventQuery, PastClient, PastClientQuery, PastClients};
+use prost::Message;
 
 use super::ring_file::RingLayout;
 
@@ -29,6 +31,10 @@ use super::ring_file::RingLayout;
 pub const EVENTS_MAX: u64 = 50_000;
 /// The history is not written while fewer bytes than this are free on the disk.
 pub const FREE_MIN_BYTES: u64 = 64 << 20;
+/// The heaviest clients are stored for each minute of two weeks.
+pub const CLIENTS_RESOLUTION: Resolution = NODE_RESOLUTIONS[1];
+/// The room for one minute's clients in their slot. With long names, the lightest do not fit.
+const CLIENTS_MAX_BYTES: usize = 480;
 /// A longer reason or user name is truncated, so that the event fits into its slot.
 const TEXT_MAX_BYTES: usize = 160;
 
@@ -39,6 +45,10 @@ const SHARDS_DIR: &str = "history/shards";
 pub(super) enum Update {
     /// Measurements of the node or of shards, each with the time at which it started.
     Load(Vec<(Option<ShardId>, u64, LoadStep)>),
+    /// The heaviest clients of the minute that contains this time.
+    Clients(u64, Vec<PastClient>),
+    /// This node has started at this time. It must be the writer's first update.
+    Started(u64, NodeId),
     Events(Vec<TimelineEvent>),
     /// All open alerts, and those that have just ended.
     Alerts(Vec<TimelineEvent>),
@@ -86,6 +96,10 @@ fn load_layout(shard: Option<ShardId>, resolution: Resolution) -> RingLayout {
     RingLayout { path, slots: resolution.steps(), slot_bytes }
 }
 
+fn clients_layout() -> RingLayout {
+    RingLayout { path: Path::new(DIR).join("clients"), slots: CLIENTS_RESOLUTION.steps(), slot_bytes: 512 }
+}
+
 impl HistoryWriter {
     pub fn new(disk: Arc<dyn Disk>) -> HistoryWriter {
         HistoryWriter { disk, next: [None; 2], open_alerts: BTreeMap::new() }
@@ -97,6 +111,28 @@ impl HistoryWriter {
             _ if self.disk.free_bytes()? < FREE_MIN_BYTES => Err(io::ErrorKind::StorageFull.into()),
             Update::Load(all) => {
                 all.iter().try_for_each(|(shard, at_ms, load)| self.add_load(*shard, *at_ms, load))
+            }
+            Update::Clients(at_ms, clients) => {
+                let mut minute = PastClients { clients };
+                while minute.encoded_len() > CLIENTS_MAX_BYTES {
+                    minute.clients.pop();
+                }
+                clients_layout()
+                    .open_or_create(&*self.disk)?
+                    .write(at_ms / CLIENTS_RESOLUTION.step_ms, &minute)
+            }
+            Update::Started(at_ms, node) => {
+                let kinds = vec![START_KIND.to_owned()];
+                let query = EventQuery { kinds, limit: 1, omits_leaders: true, ..EventQuery::default() };
+                let (has_run, last) =
+                    (self.disk.exists(Path::new(DIR))?, read_events(&*self.disk, &query, at_ms)?);
+                self.apply(Update::Events(start_events(
+                    at_ms,
+                    node,
+                    env!("CARGO_PKG_VERSION"),
+                    has_run,
+                    last.first(),
+                )))
             }
             Update::Events(events) => events.into_iter().try_for_each(|event| self.append(event).map(drop)),
             Update::Alerts(alerts) => self.update_alerts(alerts),
@@ -119,7 +155,7 @@ impl HistoryWriter {
         for text in [&mut event.reason, &mut event.user] {
             text.truncate(text.floor_char_boundary(TEXT_MAX_BYTES));
         }
-        let file = if event.kind == LEADER_KIND { EventFile::Leaders } else { EventFile::Events };
+        let file = if event.is_leader_change() { EventFile::Leaders } else { EventFile::Events };
         let ring = file.layout().open_or_create(&*self.disk)?;
         let next = &mut self.next[file as usize];
         let mut number = next.unwrap_or(0);
@@ -136,8 +172,7 @@ impl HistoryWriter {
         let ring = EventFile::Events.layout().open_or_create(&*self.disk)?;
         let mut open = BTreeMap::new();
         for alert in alerts {
-            let (key, is_open) =
-                ((alert.at_ms, alert.text.clone()), alert.alert.is_some_and(|it| it.is_open));
+            let (key, is_open) = ((alert.at_ms, alert.text.clone()), alert.is_open());
             let next = self.next[EventFile::Events as usize].unwrap_or(0);
             let number = match self.open_alerts.get(&key).filter(|number| **number + EVENTS_MAX >= next) {
                 Some(number) => ring.write(*number, &alert).map(|()| *number)?,
@@ -187,6 +222,16 @@ pub(super) fn read_load(
     Ok(points)
 }
 
+/// Sums the stored minutes of a period.
+pub(super) fn read_clients(disk: &dyn Disk, period: PastClientQuery) -> io::Result<Vec<PastClient>> {
+    let (mut sum, step_ms) = (PastClients::default(), CLIENTS_RESOLUTION.step_ms);
+    if let Some(ring) = clients_layout().open(disk)? {
+        let minutes = period.from_ms / step_ms..period.to_ms / step_ms + 1;
+        ring.read(minutes, |_, minute: PastClients| sum.add(minute.clients))?;
+    }
+    Ok(sum.clients)
+}
+
 /// Returns the newest events that match the query, newest first.
 pub(super) fn read_events(
     disk: &dyn Disk,
@@ -195,24 +240,14 @@ pub(super) fn read_events(
 ) -> io::Result<Vec<TimelineEvent>> {
     // One more than a page, from which the caller learns that another page follows.
     let mut newest = NewestEvents::new((query.limit as usize).min(PAGE_EVENTS_MAX + 1));
-    for file in [EventFile::Events, EventFile::Leaders] {
+    for file in [EventFile::Events].into_iter().chain((!query.omits_leaders).then_some(EventFile::Leaders)) {
         let Some(ring) = file.layout().open(disk)? else { continue };
         ring.read(0..u64::MAX, |_, mut event: TimelineEvent| {
             event.expire(now_ms);
-            if is_selected(&event, query) {
+            if query.selects(&event) {
                 newest.add(event);
             }
         })?;
     }
     Ok(newest.into_vec())
-}
-
-fn is_selected(event: &TimelineEvent, query: &EventQuery) -> bool {
-    query.shard.is_none_or(|shard| event.shards.contains(&shard))
-        && query.node.is_none_or(|node| event.nodes.contains(&node))
-        && (query.kinds.is_empty() || query.kinds.iter().any(|kind| event.has_kind(kind)))
-        && (event.until_ms() >= query.from_ms || event.alert.is_some_and(|alert| alert.is_open))
-        && query
-            .before_ms
-            .is_none_or(|before_ms| (event.at_ms, &event.text) < (before_ms, &query.before_text))
 }

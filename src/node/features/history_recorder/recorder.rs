@@ -14,7 +14,9 @@ use nodenomad_model::id::{MigrationId, NodeId};
 use nodenomad_model::metadata::map::Node;
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::reports::load_history::NODE_RESOLUTIONS;
-use nodenomad_model::reports::timeline::{AlertTracker, MetadataRecords, Problem, events_between};
+use nodenomad_model::reports::timeline::{
+    AlertTracker, MetadataRecords, Problem, events_between, untimed_events_between,
+};
 use nodenomad_model::wire::{Attribution, MigrationRecord, NodeRecord};
 use nodenomad_net::exec::{Exec, Queue};
 use nodenomad_replication::shards::Shards;
@@ -22,8 +24,9 @@ use nodenomad_wal::Wal;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use super::files::{HistoryWriter, Update};
+use super::files::{CLIENTS_RESOLUTION, HistoryWriter, Update};
 use super::sampler::{NodeReading, ShardSampler};
+use crate::counters::client_activity::ClientActivity;
 use crate::counters::request_metrics::RequestMetrics;
 use crate::liveness::stall;
 use crate::meta::addresses::AddressBook;
@@ -54,6 +57,7 @@ pub struct Recorder {
     pub addresses: Arc<AddressBook>,
     pub disk_space: Arc<DiskSpace>,
     pub requests: Arc<RequestMetrics>,
+    pub clients: Arc<ClientActivity>,
 }
 
 impl Recorder {
@@ -67,6 +71,7 @@ impl Recorder {
             }
             is_failing = error.is_some();
         });
+        queue.offer(Update::Started(self.clock.peek().ms(), self.reports.node()));
         tokio::join!(biased; self.follow_metadata(&queue), self.sample(&queue));
     }
 
@@ -76,6 +81,9 @@ impl Recorder {
         while views.changed().await.is_ok() {
             let after = views.borrow_and_update().clone();
             offer(queue, Update::Events, events_between(&before.map, &after.map, &self.metadata));
+            if self.meta_leader_term(None).is_some() {
+                offer(queue, Update::Events, untimed_events_between(&before.map, &after.map));
+            }
             before = after;
         }
     }
@@ -103,6 +111,10 @@ impl Recorder {
             }
             if has_ended(SHARD_INTERVAL_MS) {
                 offer(queue, Update::Load, shards.take(&replicas, now_ms));
+            }
+            if has_ended(CLIENTS_RESOLUTION.step_ms) {
+                let heaviest = self.clients.take_heaviest_of_minute();
+                offer(queue, |clients| Update::Clients(last_ms, clients), heaviest);
             }
             if has_ended(EXPIRY_INTERVAL_MS) {
                 queue.offer(Update::Expire { wall_ms: self.clock.wall_ms() });
@@ -160,7 +172,7 @@ impl Recorder {
     }
 }
 
-fn offer<T>(queue: &Queue<Update>, update: fn(Vec<T>) -> Update, items: Vec<T>) {
+fn offer<T>(queue: &Queue<Update>, update: impl FnOnce(Vec<T>) -> Update, items: Vec<T>) {
     if !items.is_empty() {
         queue.offer(update(items));
     }

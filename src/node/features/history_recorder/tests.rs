@@ -8,10 +8,11 @@ use nodenomad_model::reports::load_history::{NODE_RESOLUTIONS, POINTS_MAX, SPAN_
 use nodenomad_model::reports::timeline::{AlertTracker, Problem, leader_event};
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
 use nodenomad_net::rng::Rng;
-use nodenomad_net::wire::EventQuery;
+use nodenomad_net::wire::{EventQuery, PastClient, PastClientQuery};
 
 use super::files::{self, EVENTS_MAX, FREE_MIN_BYTES, HistoryWriter, Update};
 use super::*;
+use crate::features::audit::files::AuditFiles;
 
 const DAY_MS: u64 = 86_400_000;
 const START_MS: u64 = 20_000 * DAY_MS;
@@ -185,4 +186,53 @@ fn nothing_is_written_to_a_nearly_full_disk() {
     disk.set_capacity(2 * FREE_MIN_BYTES);
     writer.apply(Update::Events(vec![event(2)])).unwrap();
     assert_eq!(events(&disk, EventQuery::default()), [event(2)]);
+}
+
+#[test]
+fn only_a_later_start_is_a_restart() {
+    let disk = SimDisk::new();
+    (1..=2).for_each(|at_ms| writer(&disk).apply(Update::Started(at_ms, NodeId(1))).unwrap());
+    let events = events(&disk, EventQuery::default());
+    let verbs: Vec<_> = events.iter().map(|event| event.text.split(' ').nth(1).unwrap()).collect();
+    assert_eq!(verbs, ["restarted", "started"]);
+}
+
+#[test]
+fn clients_are_summed_over_the_minutes_of_a_period() {
+    let disk = SimDisk::new();
+    let client = |user: &str, work| PastClient { user: user.to_owned(), work, ..PastClient::default() };
+    let too_long = client(&"x".repeat(500), 1);
+    for (minute, clients) in
+        [vec![client("a", 5), client("b", 4)], vec![client("b", 3), too_long], vec![client("a", 9)]]
+            .into_iter()
+            .enumerate()
+    {
+        writer(&disk).apply(Update::Clients(START_MS + minute as u64 * 60_000, clients)).unwrap();
+    }
+    let period = PastClientQuery { from_ms: START_MS + 59_999, to_ms: START_MS + 60_000 };
+    assert_eq!(files::read_clients(&disk, period).unwrap(), [client("b", 7), client("a", 5)]);
+}
+
+#[test]
+fn changes_in_the_audit_log_are_found_behind_a_flood_of_logins() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
+    let line = |what: &str, result: &str| {
+        let line = serde_json::json!({"time": "2027-01-01T00:00:00Z", "who": "client ann", "what": what, "result": result});
+        format!("{line}\n")
+    };
+    let mut text =
+        line("set slow_ms", "done") + &line("drain n9", "forwarded") + &line("remove n9", "forbidden");
+    // The lines span several chunks of the scan.
+    for n in 0..900 {
+        text += &(line(&format!("drain n{n}"), "done") + &line("log in as ann", "done").repeat(3));
+    }
+    AuditFiles::new(disk.clone()).append(text.as_bytes()).unwrap();
+    let read = |query: EventQuery| {
+        let mut newest = NewestEvents::new(PAGE_EVENTS_MAX);
+        audit_events::read(disk.clone(), &query, &mut newest).unwrap();
+        newest.into_vec().into_iter().map(|event| event.text).collect::<Vec<_>>()
+    };
+    assert_eq!(read(EventQuery { user: "ann".to_owned(), ..EventQuery::default() }).len(), 900);
+    let of_node = EventQuery { node: Some(9), kinds: vec!["audit".to_owned()], ..EventQuery::default() };
+    assert_eq!(read(of_node), ["remove n9 (forbidden)", "drain n9"]);
 }

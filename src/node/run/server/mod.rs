@@ -448,6 +448,7 @@ fn history_recorder(node: &Node) -> Recorder {
         addresses: requests.addresses.clone(),
         disk_space: requests.disk_space.clone(),
         requests: requests.counts.clone(),
+        clients: requests.clients.clone(),
     }
 }
 
@@ -459,6 +460,7 @@ async fn announce(
     quic: String,
     http: String,
 ) -> Result<ReadyInfo, StartError> {
+    node.reports.set_host(process::host_name());
     node.reports.set_http(http.clone());
     let own_key = ready.identity.as_ref().map(|identity| key_hash(&identity.cert_der)).transpose()?;
     let admin = match (&ready.authority, own_key) {

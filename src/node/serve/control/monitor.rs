@@ -10,8 +10,9 @@
 use bytes::Bytes;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::jobs::job::migration::Stage;
+use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::reports::capacity;
-use nodenomad_model::wire::Span;
+use nodenomad_model::wire::{SettingHistory, Span};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     BackupReply, FailureCode, Get, HistoryReply, HistoryRequest, HotKey, KeySpace, MigrationStatus,
@@ -74,12 +75,21 @@ impl NodeRequestHandler {
         }))
     }
 
-    pub(crate) async fn read_history(&self, caller: &Peer, request: HistoryRequest) -> HandlerResult {
+    pub(crate) async fn read_history(&self, caller: &Peer, mut request: HistoryRequest) -> HandlerResult {
         if let Some(Query::HotKeys(shard)) = request.query {
             let hot_keys = self.readable_hot_keys(caller, &self.shard(shard)?.requested_keys());
             return Ok(reply::Body::History(HistoryReply { hot_keys, ..HistoryReply::default() }));
         }
-        let history = self.history.read(request, self.clock.peek().ms()).await;
+        let mut settings = SettingHistory::default();
+        if let Some(Query::Events(query)) = &mut request.query {
+            query.includes_audit &=
+                self.check_request(caller, &request::Body::Audit(Default::default())).is_ok();
+            // The node's own replica needs no quorum. If it cannot be read, the other members supply the changes.
+            if let Ok(Some((value, stamp))) = self.metadata.read(&SystemKey::ConfigHistory) {
+                settings = SettingHistory::from_stored(&value, stamp);
+            }
+        }
+        let history = self.history.read(request, settings, self.clock.peek().ms()).await;
         history.map(reply::Body::History).map_err(|error| match error {
             HistoryError::Query(_) | HistoryError::Empty => invalid(error),
             HistoryError::Disk(_) => failure(FailureCode::FailureInternal, error),

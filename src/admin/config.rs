@@ -27,6 +27,14 @@ pub struct Change {
     pub dry_run: bool,
 }
 
+/// The result of a change.
+pub struct Changed {
+    /// The setting's new version.
+    pub version: u64,
+    /// The change that restores the earlier state while the setting has that version. `None` if nothing has changed.
+    pub undo: Option<Change>,
+}
+
 impl Change {
     /// Parses a new value, such as `10m`. Without one, or with `auto`, the change restores the default.
     pub fn new(setting: &'static Setting, text: Option<String>) -> Result<Change, Error> {
@@ -62,8 +70,8 @@ pub async fn loss(client: &Client, change: &Change) -> Option<String> {
         .then(|| format!("{name} falls from {} to {}: {loss}", setting.show(current), setting.show(*value)))
 }
 
-/// Makes a change, and returns the setting's new version.
-pub async fn change(client: &Client, change: Change) -> Result<Outcome<u64>, Error> {
+/// Makes a change.
+pub async fn change(client: &Client, change: Change) -> Result<Outcome<Changed>, Error> {
     let name = change.setting.name;
     let shown = change.setting.show(change.value);
     let (verb, summary) = match change.text {
@@ -83,7 +91,9 @@ pub async fn change(client: &Client, change: Change) -> Result<Outcome<u64>, Err
     });
     let request = Request::new(body, format!("cannot {verb} {name}")).dry_run(change.dry_run);
     let (reply, outcome) = request.send(client).await?;
-    Ok(outcome
-        .warn(loss)
-        .with(summary, reply.config.and_then(|config| Some(config.settings.first()?.stamp)).unwrap_or(0)))
+    let mut config = reply.config.unwrap_or_default();
+    let version = config.settings.first().map_or(0, |setting| setting.stamp);
+    let undo = config.changes.pop().and_then(|made| Change::new(change.setting, made.old).ok());
+    let undo = undo.map(|undo| Change { if_version: Some(version), ..undo });
+    Ok(outcome.warn(loss).with(summary, Changed { version, undo }))
 }

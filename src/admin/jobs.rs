@@ -302,12 +302,13 @@ pub async fn revert(
     overwrite: bool,
     options: &JobOptions<'_>,
 ) -> Result<Outcome<JobView>, Error> {
-    let (verb, past) = match reversal {
-        Reversal::Undo => ("undo", "undid"),
-        Reversal::Cancel => ("cancel", "cancelled"),
+    let (verb, past, noun) = match reversal {
+        Reversal::Undo => ("undo", "undid", "an undo"),
+        Reversal::Cancel => ("cancel", "cancelled", "a cancellation"),
     };
     let what = format!("cannot {verb} job {id}");
-    let target = status(client, id).await?.job.unwrap_or_default();
+    let status = status(client, id).await?;
+    let target = status.job.clone().unwrap_or_default();
     let refused =
         |because: &str, hint: String| Err(Error::new(ErrorKind::Refused, &what).because(because).hint(hint));
     match (reversal, target.state()) {
@@ -352,9 +353,19 @@ pub async fn revert(
         None => matches!(error, nodenomad_client::Error::Conflict(_)) && !target.has_defined,
         Some(reason) => matches!(reason, Reason::ClassConflict | Reason::DuplicateValue { .. }),
     };
+    let kind = JobKind::Undo(Undo { job: id, overwrite });
+    // The receipts of a running job still grow, so only the start of the cancellation can be checked.
+    if choice.dry_run && target.is_active() {
+        let checked = check(client, kind, Some(&RestoreChoice { dry_run: false, ..choice.clone() })).await;
+        let warnings = checked.map_err(|error| Error::cluster(&what, error))?;
+        let job = JobView::from(&status);
+        let summary =
+            format!("a cancellation would stop job {id} ({}), and revert its changes", job.progress());
+        let uncounted = format!("to count the keys and find the conflicts, first run nomad job pause {id}");
+        return Ok(Outcome::new(summary, job).warn(warnings).warn([uncounted]));
+    }
     let options = JobOptions { choice: Some(&choice), ..*options };
-    let outcome =
-        run(client, JobKind::Undo(Undo { job: id, overwrite }), &options, &Effects::default()).await;
+    let outcome = run(client, kind, &options, &Effects::default()).await;
     let outcome = outcome.map_err(|error| match error {
         SchemaError::Rows { rows, examples } => Error::new(ErrorKind::Refused, &what)
             .because(format!(
@@ -370,7 +381,7 @@ pub async fn revert(
     let report = job.report.clone().unwrap_or_default();
     let summary = match choice.dry_run {
         true => format!(
-            "an undo of job {id} would revert {}",
+            "{noun} of job {id} would revert {}",
             counted(report.restored + report.removed, "key", "keys")
         ),
         false => format!("{past} job {id}, and reverted {}", counted(job.changed, "key", "keys")),

@@ -19,7 +19,7 @@ const LIST: &str = "nomad role ls";
 #[derive(Clone)]
 pub struct Definition {
     pub rules: Vec<Rule>,
-    /// Limits the REST and gRPC requests of each user with this role, at each node.
+    /// Limits the requests of each user with this role, at each node.
     pub requests_per_s: Option<u32>,
     /// Replaces the role if it exists.
     pub replace: bool,
@@ -75,8 +75,8 @@ pub async fn put(
     let (reply, outcome) = sent.map_err(with_handover_hint)?;
     let allowed: Vec<String> = rules.iter().map(describe).collect();
     let allows = (!allowed.is_empty()).then(|| format!("the role {name} allows: {}", allowed.join("; ")));
-    let limits = requests_per_s
-        .map(|limit| format!("the role {name} limits REST and gRPC to {limit}/s per user and node"));
+    let limits =
+        requests_per_s.map(|limit| format!("the role {name} limits requests to {limit}/s per user and node"));
     let stored = only(roles(&reply.roles).into_iter().filter(|role| !role.built_in).collect(), "role", LIST)?;
     let summary = Vec::from_iter(allows.into_iter().chain(limits)).join("\n");
     Ok(outcome.with(summary, stored))

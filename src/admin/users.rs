@@ -24,6 +24,15 @@ pub struct RoleChange {
     pub revoke: Vec<String>,
 }
 
+impl RoleChange {
+    /// The change that leads from one list of roles to another.
+    pub fn between(from: &[String], to: &[String]) -> RoleChange {
+        let only =
+            |these: &[String], not: &[String]| these.iter().filter(|it| !not.contains(it)).cloned().collect();
+        RoleChange { grant: only(to, from), revoke: only(from, to) }
+    }
+}
+
 pub struct NewPassword {
     /// The text of the password's hash. The caller computes it, because that takes a thread and several MiB.
     pub hash: String,

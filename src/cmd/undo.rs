@@ -13,7 +13,6 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::table;
 use crate::output::ui::Ui;
 use nodenomad_admin::config::{self, Change};
-use nodenomad_admin::jobs::Reversal;
 use nodenomad_admin::migrations::{self, Control};
 use nodenomad_admin::plans;
 use nodenomad_admin::undo::{self, Step};
@@ -65,11 +64,10 @@ impl Undo {
             ("command", view.commands.join("; ")),
         ]);
         if self.dry_run {
-            // A cancellation has no dry run.
-            if let [Step::Job(id, Reversal::Undo)] = steps[..] {
+            if let [Step::Job(id, reversal)] = steps[..] {
                 let mut revert = Revert::of(id);
                 revert.dry_run = true;
-                ui.warn_all(&revert.run(&ui, &client, Reversal::Undo).await?.warnings);
+                ui.warn_all(&revert.run(&ui, &client, reversal).await?.warnings);
             }
             ui.show(&view, || page, || view.commands.join("\n"))?;
             return Ok(Exit::Done);

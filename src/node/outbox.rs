@@ -34,6 +34,9 @@ pub trait OutboxService: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<(Transaction, AcceptResult), Failure>>;
 
+    /// Returns the refusal that a write to a key with `writes=available` would get before it is accepted.
+    fn check_ahead(&self, write: AvailableWrite) -> Result<(), Failure>;
+
     /// Whether a change would give `writes=available` to a stream with consumer groups. False if the keys cannot be read.
     fn cuts_off_consumers(self: Arc<Self>, change: ClassChange) -> BoxFuture<'static, bool>;
 

@@ -57,6 +57,13 @@ fn operation_of(
     Ok((key, LaneOperation { write: Some(write), user, ..LaneOperation::default() }))
 }
 
+fn check_size(write: &AvailableWrite) -> Result<(), Failure> {
+    match write.encoded_len() > WRITE_MAX_BYTES {
+        true => Err(invalid(format!("an available write can have at most {} MiB", WRITE_MAX_BYTES >> 20))),
+        false => Ok(()),
+    }
+}
+
 /// An ordinary transaction supersedes all earlier writes, whatever its client has seen.
 fn refuse_seen(writes: &[(Key, LaneOperation)]) -> Result<(), Failure> {
     match writes.iter().any(|(_, operation)| operation.write.as_ref().is_some_and(|write| write.seen != 0)) {
@@ -128,6 +135,13 @@ impl Outbox {
         Ok(results)
     }
 
+    /// Makes the checks of [`Outbox::accept`] for one write to a key with `writes=available`.
+    pub fn check_acceptance(&self, write: AvailableWrite) -> Result<(), Failure> {
+        let (_, operation) = operation_of(&self.node.view.current(), write, None)?;
+        operation.write.iter().try_for_each(check_size)?;
+        self.check_space(self.own_usage.load(Ordering::Relaxed) + write::memory_bytes(&operation))
+    }
+
     /// Waits briefly for a quorum if the node has just started and its files are old. The files of an idle cluster are
     /// always old, and a write that took their time as the last contact would be dead-lettered.
     async fn wait_for_first_contact(&self, offline_max_ms: u64, deadline: Instant) {
@@ -159,12 +173,7 @@ impl Outbox {
         earlier: &[Arc<Pending>],
     ) -> Result<LaneOperation, Failure> {
         let write = operation.write.clone().unwrap_or_default();
-        if write.encoded_len() > WRITE_MAX_BYTES {
-            return Err(invalid(format!(
-                "an available write can have at most {} MiB",
-                WRITE_MAX_BYTES >> 20
-            )));
-        }
+        check_size(&write)?;
         let seen = (write.seen != 0).then_some(Timestamp(write.seen));
         (operation.accepted_ms, operation.contact_ms) = (self.now_ms(), self.contact_ms());
         // Without a replica, the write is ordered after all that was committed while the node was connected.

@@ -22,7 +22,7 @@ use crate::lanes::{Lane, Pending};
 use crate::rows::{Need, Rows};
 use crate::rules::{self, Execution, Outcome};
 use crate::state::{Job, Outbox};
-use crate::transaction::{evaluate, result_of};
+use crate::transaction::{evaluate, failure_of, result_of};
 use crate::write::{self, Refusal};
 
 /// Maximum number of operations in one transaction, and their approximate size.
@@ -118,9 +118,9 @@ impl Outbox {
                     continue;
                 }
                 // Halving finds the operation that the cluster rejects, for example for a schema or a size limit.
-                Err(Error::Invalid(cause)) if attempt.rejected.is_none() => {
+                Err(error @ Error::Invalid(_)) if attempt.rejected.is_none() => {
                     attempt.operations = count.div_ceil(2);
-                    attempt.rejected = (count == 1).then(|| cause.to_string());
+                    attempt.rejected = (count == 1).then(|| failure_of(error).message);
                     continue;
                 }
                 Err(error) => {

@@ -221,6 +221,10 @@ impl OutboxService for Outbox {
         Box::pin(async move { self.prepare_transaction(write, at, timeout).await })
     }
 
+    fn check_ahead(&self, write: AvailableWrite) -> Result<(), Failure> {
+        self.check_acceptance(write)
+    }
+
     fn cuts_off_consumers(self: Arc<Self>, change: ClassChange) -> BoxFuture<'static, bool> {
         Box::pin(async move {
             let client = self.client().await;

@@ -1,5 +1,6 @@
 // Every dialog, against four real nodes. Valid input is applied twice: by the displayed command, and by the button.
-// For invalid input, the request of the dry run is sent again as a real one, and must fail with the same error.
+// For invalid input, the request of the dry run is sent again as a real one, and must fail with the same error. The
+// commands in the hint of that error must succeed.
 import assert from 'node:assert/strict';
 import { createHash } from 'node:crypto';
 import { readdirSync, readFileSync, writeFileSync } from 'node:fs';
@@ -27,6 +28,8 @@ let dialog;
 let lastDryRun;
 /** The commands that have run. @type {string[]} */
 const commands = [];
+/** The commands from the hints of errors that have run. @type {Set<string>} */
+const hints = new Set();
 
 /** @param {string} line Arguments without spaces. */
 const nomad = (line) => cluster.nomad([...line.split(' '), '--yes']);
@@ -34,6 +37,12 @@ const nomad = (line) => cluster.nomad([...line.split(' '), '--yes']);
 const row = (key) => cluster.json(`v1/browse/key?key=${encodeURIComponent(key)}`);
 /** @param {string} path */
 const exists = async (path) => (await cluster.fetch(`v1/${path}`)).ok;
+
+/** @type {(name: string, more?: object) => string} */
+const schema = (name, more) => {
+  const properties = { id: { type: 'integer', 'x-unique': true }, ...more };
+  return JSON.stringify({ title: name, 'x-prefix': `${name}/`, properties }, null, '\t');
+};
 
 /** @param {string} id */
 async function shard(id) {
@@ -92,6 +101,19 @@ async function runCommand(within) {
   return cluster.shell(command);
 }
 
+/** Runs a hint that can be copied as it is, or else each command within its words. */
+async function runHint() {
+  const hint = (await lastDryRun.json()).try;
+  const failure = dialog.locator('.dry-run .failure');
+  assert.ok((await failure.innerText()).includes(hint), hint);
+  const copyable = await failure.locator('code').allInnerTexts();
+  const mentioned = hint.replace(' ROLE', ' reader').match(/\bnomad .*?(?=$|[,;)]| (?:shows|lists|to) )/g) ?? [];
+  for (const command of copyable.length ? copyable : mentioned) {
+    hints.add(command);
+    await cluster.shell(`set -e; ${command}`);
+  }
+}
+
 /**
  * Applies a dialog whose dry run must pass, and returns the text of that dry run.
  * @param {(typeof WAYS)[number]} way
@@ -133,6 +155,7 @@ async function refuse(expected, form, isSameText = true) {
   const essence = (/** @type {any} */ { status, code, because }) => ({ status, code, because: isSameText && because });
   assert.deepEqual(essence(await response.json()), essence(await lastDryRun.json()));
   await assert.rejects(runCommand(dialog));
+  await runHint();
 }
 
 test('settings', async () => {
@@ -179,12 +202,16 @@ test('roles, users and tokens', async () => {
     assert.ok(!(await exists(`users/${name}`)));
   }
   await refuse(/raed/, ['access', 'Add role', { Name: 'shop', Rules: 'raed:shop/' }]);
-  await refuse(/several rules/, ['access', 'Add role', { Name: 'shop', Rules: 'read:shop/ write:shop/orders/' }]);
   await refuse(/already exists/, ['access', 'Add user', { Name: 'admin' }]);
   await refuse(/leave no user/, ['access', 'Roles of admin', { admin: true }]);
   await refuse(/leave no user/, ['access', 'Remove user admin']);
   await refuse(/ten years/, ['access', 'Create token', { Valid: '9999' }]);
+});
 
+test('two rules on one line are refused', () =>
+  refuse(/several rules/, ['access', 'Add role', { Name: 'shop', Rules: 'read:shop/ write:shop/orders/' }]));
+
+test('a change of your own roles warns of the lockout', async () => {
   await nomad('user add second --role admin');
   await nomad('user token second');
   assert.match(await fill(['access', 'Roles of admin', { admin: true }]), /you lose the access permission/);
@@ -217,6 +244,8 @@ test('keys and folders', async () => {
   await until('the folder is back', async () => (await row('button\\/2')).value === 'v');
   await nomad('class set cart/ persistent writes=available');
   await refuse(/writes=available/, ['keys', 'Delete folder', { Prefix: 'cart/' }]);
+  await cluster.shell(`echo '{"title": "cart", "x-prefix": "cart/"}' | nomad schema apply -`);
+  await refuse(/schema violation/, ['keys', 'New key', { Key: 'cart/1', Value: 'text' }]);
 });
 
 test('the commands that restore a prefix and all keys', async () => {
@@ -259,11 +288,6 @@ test('the undo of a job, and the keys that it keeps', async () => {
 });
 
 test('schemas and views', async () => {
-  /** @type {(name: string, more?: object) => string} */
-  const schema = (name, more) => {
-    const properties = { id: { type: 'integer', 'x-unique': true }, ...more };
-    return JSON.stringify({ title: name, 'x-prefix': `${name}/`, properties }, null, '\t');
-  };
   /** @type {(text: string) => Form} */
   const create = (text) => ['schemas', 'New schema', { JSON: text, 'Run the dry run': true }];
   /** @type {(query: string, target: string) => Form} */
@@ -292,11 +316,15 @@ test('schemas and views', async () => {
   await refuse(/do.* not match/, create(schema('bybutton', { id: { type: 'string' } })));
   await refuse(/SELEC/, view('SELEC nonsense', 'total/'));
   await refuse(/overlaps/, view("SELECT count(*) FROM 'none/'", 'none/total/'));
+});
 
+test("the removal of a graph's schema names its effect", async () => {
   await nomad('graph create -g graph/');
   const graph = (await cluster.json('v1/schemas')).schemas.find((/** @type {any} */ one) => one.kind === 'graph');
   assert.match(await fill([`schemas?name=${graph.name}`, 'Remove']), /the graph graph\/ cannot be read/);
+});
 
+test('a version of a schema that the user has not seen is neither removed nor replaced', async () => {
   const store = (/** @type {string} */ body) => cluster.fetch('v1/schemas/seen', { method: 'PUT', body });
   await store(schema('seen'));
   await fill(['schemas?name=seen', 'Remove']);
@@ -383,6 +411,8 @@ test('removing a node', async () => {
   await cluster.join();
   await cluster.idle();
   await refuse(/replica/, ['overview', 'Remove n2', { Type: 'n2' }]);
+  // The hint has drained the node.
+  await nomad('node undrain n2');
   for (const [at, way] of WAYS.entries()) {
     const id = `n${5 - at}`;
     await nomad(`node drain ${id} --wait`);
@@ -390,6 +420,7 @@ test('removing a node', async () => {
     await until(`${id} is gone`, async () => (await cluster.json('v1/nodes')).nodes.length === 4 - at);
   }
   await refuse(/n3/, ['overview', 'Drain n3']);
+  await nomad('node undrain n3');
 });
 
 test('the cancellation of a job', async () => {
@@ -418,7 +449,7 @@ test('the cancellation of a job', async () => {
     const { id } = (await cluster.json('v1/jobs')).jobs.at(-1);
     await cluster.post(`v1/jobs/${id}/pause`);
     frozen.kill('SIGCONT');
-    await apply(way, ['jobs', `Cancel job ${id}`]);
+    assert.match(await apply(way, ['jobs', `Cancel job ${id}`]), /a cancellation of job \d+ would revert/);
     await until('the job is cancelled', async () => (await cluster.json(`v1/jobs/${id}`)).state === 'cancelled');
     assert.equal((await row('held/1')).value, '{"n":1}');
   }
@@ -435,6 +466,7 @@ test('the tests above have run the command of every dialog', () => {
     ([, verb]) => verb,
   );
   assert.ok(verbs.length > 25, `${verbs}`);
+  assert.ok(hints.size >= 8, [...hints].join('; '));
   assert.deepEqual(
     verbs.filter((verb) => !commands.some((command) => command.includes(`nomad ${verb}`))),
     [],

@@ -18,6 +18,8 @@ let proxy;
 const nomad = (line) => cluster.nomad([...line.split(' '), '--yes']);
 /** @param {string} key */
 const stored = async (key) => (await cluster.json(`v1/browse/key?key=${key}`)).value;
+/** @param {string} url */
+const isEdit = (url) => url.includes('v1/kv/edit') && !url.includes('dry_run');
 /** @param {string} user */
 const tokenOf = async (user) => (await nomad(`user token ${user} -o raw`)).trim();
 
@@ -103,7 +105,7 @@ test('an undo that fails offline can be repeated, and brings back a value of the
 test('a deletion whose response is lost can be undone', async (t) => {
   await nomad('kv put memory/b only');
   const page = await start(t, keyPath('memory/b'));
-  proxy.losesResponse = ({ method }) => method === 'DELETE';
+  proxy.losesResponse = ({ url = '' }) => isEdit(url) && url.includes('delete');
   t.after(() => (proxy.losesResponse = () => false));
   await button(page, 'Delete').click();
   await page.getByText('may or may not have been applied').waitFor();
@@ -121,7 +123,10 @@ test('each of five deletions keeps its undo, and a double click acts once', asyn
   await page.evaluate('window.setInterval = () => 0');
   /** @type {string[]} */
   const writes = [];
-  page.on('request', (request) => void (request.method() !== 'GET' && writes.push(request.method())));
+  page.on(
+    'request',
+    (request) => void (isEdit(request.url()) && writes.push(request.url().includes('delete') ? 'delete' : 'put')),
+  );
   for (const key of keys) {
     await visit(page, keyPath(key));
     await button(page, 'Delete').dblclick();
@@ -130,7 +135,7 @@ test('each of five deletions keeps its undo, and a double click acts once', asyn
   await notice(page, 'Deleted many/1').locator('[data-undo]').dblclick();
   await notice(page, 'Undid').waitFor();
   assert.deepEqual(await Promise.all(keys.map(stored)), ['many/1', undefined, undefined, undefined, undefined]);
-  assert.deepEqual(writes, [...keys.map(() => 'DELETE'), 'PUT']);
+  assert.deepEqual(writes, [...keys.map(() => 'delete'), 'put']);
   assert.equal(await page.locator('[data-undo]').count(), 4);
 });
 
@@ -159,7 +164,7 @@ test('a draft survives the end of the login', async (t) => {
   const page = await edit(t, 'login', await tokenOf('ann'));
   const [{ id }] = (await cluster.json('v1/tokens?user=ann')).tokens;
   // The login ends while the write is on its way.
-  await page.route(/v1\/kv\?/, (route) => nomad(`token revoke ${id}`).then(() => route.continue()), { times: 1 });
+  await page.route(/v1\/kv\/edit\?/, (route) => nomad(`token revoke ${id}`).then(() => route.continue()), { times: 1 });
   await button(page, 'Save').click();
   await page.getByText('Your login has ended').waitFor();
   assert.doesNotMatch(await page.locator('#app').innerText(), /draft|old|Edit/);

@@ -5,7 +5,7 @@ use nodenomad_net::wire::{AccessRequest, RoleRemove, access_request, admin_reque
 use serde_json::{Value, json};
 
 use crate::support::process::commands::succeeds;
-use crate::support::{Cluster, Http};
+use crate::support::{Cluster, Http, eventually};
 
 /// The expected status of the real request, its method, its path and its body. Each line sees the earlier changes.
 const REQUESTS: &str = r#"
@@ -28,14 +28,22 @@ const REQUESTS: &str = r#"
 404 POST tokens {"kind":"user","user":"bob"}
 201 POST tokens {"kind":"user","user":"ann"}
 404 DELETE tokens/00000000
+204 DELETE tokens/{user}
+204 DELETE tokens/{join}
 409 DELETE users/admin
 204 DELETE users/ann
+200 PUT schemas/person {"title":"person","x-prefix":"/person/","properties":{"email":{"type":"string","x-unique":true},"age":{"type":"integer"}}}
 200 PUT kv?key=/person/1 {"email":"a","age":1}
 200 PUT kv?key=/person/1 {"email":"a","age":2}
 400 PUT kv?key=/person/2 {"email":"b","age":"old"}
 400 PUT kv?key=/person/2 {"email":"a"}
 409 PUT kv?key=/person/2&expires_at_ms=1 {}
 200 PUT kv?key=memory/a 1
+200 POST kv/edit?key=memory/b&expected=none 1
+412 POST kv/edit?key=memory/b&expected=none 2
+400 POST kv/edit?key=/person/2&expected=none {"email":"a"}
+200 PUT classes?prefix=other/ {"class":"persistent","options":{"ttl":"1h"}}
+200 DELETE classes?prefix=other/
 409 PUT views/ages {"query":"SELEC nonsense","target":"/ages/"}
 409 PUT views/ages {"query":"SELECT count(*) FROM '/person/'","target":"/person/ages/"}
 409 PUT views/ages {"query":"SELECT count(*) FROM '/person/'","target":"memory/ages/"}
@@ -51,8 +59,13 @@ const REQUESTS: &str = r#"
 /// Everything that the requests can change.
 async fn state(http: &Http) -> Vec<Value> {
     let mut all = Vec::new();
-    for path in ["config", "roles", "users", "tokens", "schemas"] {
-        all.push(http.get(&format!("/v1/{path}")).await.ok());
+    for path in ["config", "roles", "users", "tokens", "schemas", "classes"] {
+        let mut listed = http.get(&format!("/v1/{path}")).await.ok();
+        // The other members of a class are measurements.
+        for class in listed.get_mut("classes").and_then(Value::as_array_mut).into_iter().flatten() {
+            *class = class["prefix"].take();
+        }
+        all.push(listed.get("classes").unwrap_or(&listed).clone());
     }
     for prefix in ["/person/", "memory/"] {
         all.push(http.get(&format!("/v1/range?prefix={prefix}")).await.ok()["rows"].take());
@@ -66,13 +79,18 @@ async fn each_dry_run_agrees_with_its_request() {
     let cluster = Cluster::single();
     let http = Http::admin(&cluster, 0).await;
     succeeds(&cluster, "class set memory/ ephemeral");
-    let properties = json!({ "email": { "type": "string", "x-unique": true }, "age": { "type": "integer" } });
-    let schema = json!({ "title": "person", "x-prefix": "/person/", "properties": properties });
-    http.put("/v1/schemas/person").json(schema).await.ok();
+    succeeds(&cluster, "token new");
     for line in REQUESTS.trim().lines() {
+        let mut line = line.to_owned();
+        for (name, filter) in [("{user}", "user=ann"), ("{join}", "kind=join")] {
+            if line.contains(name) {
+                let tokens = http.get(&format!("/v1/tokens?{filter}")).await.ok();
+                line = line.replace(name, tokens["tokens"][0]["id"].as_str().unwrap());
+            }
+        }
         let mut words = line.splitn(4, ' ');
         let [status, method, path, body] = std::array::from_fn(|_| words.next().unwrap_or_default());
-        let send = |path: String| http.request(method, &format!("/v1/{path}")).body(body);
+        let send = |path: String| http.request(method, &format!("/v1/{path}")).body(body.to_owned());
         let before = state(&http).await;
         let dry = send(format!("{path}{}dry_run=true", if path.contains('?') { '&' } else { '?' })).await;
         assert_eq!(state(&http).await, before, "{line}");
@@ -82,12 +100,117 @@ async fn each_dry_run_agrees_with_its_request() {
             for part in ["status", "code", "reason", "error", "because"] {
                 assert_eq!(dry.json()[part], real.json()[part], "{line}");
             }
-        } else if path.starts_with("kv") {
+        } else if path.starts_with("kv?") {
             dry.expect(204);
         } else {
-            assert!(dry.ok()["summary"].is_string(), "{line}");
+            let member = match path.split(['/', '?']).next() {
+                Some("kv") => "undo",
+                Some("classes") => "dry_run",
+                Some("schemas") if method == "PUT" => "changes",
+                _ => "summary",
+            };
+            assert!(!dry.ok()[member].is_null(), "{line}");
+        }
+        assert!(real.status >= 400 || state(&http).await != before, "the state misses the change: {line}");
+    }
+}
+
+/// A handler that ignored `dry_run` would fail the test above only with a request that succeeds.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_route_with_a_dry_run_in_its_query_has_a_request_that_succeeds() {
+    let cluster = Cluster::single();
+    let description = Http::anonymous(&cluster, 0).get("/openapi.json").await.ok();
+    let mut untested = Vec::new();
+    for (template, operations) in description["paths"].as_object().unwrap() {
+        for (method, operation) in operations.as_object().unwrap() {
+            let is_tested = REQUESTS.lines().filter(|line| line.starts_with('2')).any(|line| {
+                let words: Vec<&str> = line.split([' ', '?']).collect();
+                let (parts, patterns) = (words[2].split('/'), template.split('/').skip(2));
+                words[1].eq_ignore_ascii_case(method)
+                    && parts.clone().count() == patterns.clone().count()
+                    && parts.zip(patterns).all(|(part, pattern)| part == pattern || pattern.starts_with('{'))
+            });
+            let mut parameters = operation["parameters"].as_array().into_iter().flatten();
+            if parameters.any(|it| it["name"] == "dry_run") && !is_tested {
+                untested.push(format!("{method} {template}"));
+            }
         }
     }
+    // This one needs several nodes, which `tests/console/dialogs.test.js` has.
+    assert_eq!(untested, ["delete /v1/nodes/{id}"]);
+}
+
+/// Sends a put as a dry run and then for real. Asserts that both agree, and returns the real status.
+async fn put_twice(http: &Http, query: &str, bytes: usize, condition: Option<(&str, &str)>) -> u16 {
+    let http =
+        condition.map_or_else(|| http.with_header("accept", "*/*"), |(name, it)| http.with_header(name, it));
+    let put = |more: &str| http.put(&format!("/v1/kv?{query}{more}")).body(vec![b'x'; bytes]);
+    let (dry, real) = (put("&dry_run=true").await, put("").await);
+    if real.status < 400 {
+        dry.expect(204);
+    } else {
+        assert_eq!(dry.status, real.status, "{dry:?} {real:?}");
+        for part in ["code", "reason", "error"] {
+            assert_eq!(dry.json()[part], real.json()[part], "{dry:?} {real:?}");
+        }
+    }
+    real.status
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_dry_run_of_a_put_knows_when_a_class_is_full() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    succeeds(&cluster, "class set disk/ persistent max=1MiB evict=no");
+    succeeds(&cluster, "class set memory/ ephemeral max=1MiB evict=no");
+    let absent = Some(("if-none-match", "*"));
+    for prefix in ["disk", "memory"] {
+        let (old, new) = (format!("key={prefix}/old"), format!("key={prefix}/new"));
+        assert_eq!(put_twice(&http, &old, 50_000, absent).await, 200);
+        let mut count = 0;
+        eventually("the class is full", async || {
+            count += 1;
+            http.put(&format!("/v1/kv?key={prefix}/{count}")).body(vec![b'x'; 50_000]).await.status == 507
+        })
+        .await;
+        assert_eq!(put_twice(&http, &new, 60_000, None).await, 507);
+        assert_eq!(put_twice(&http, &new, 60_000, absent).await, 507);
+        assert_eq!(put_twice(&http, &old, 60_000, absent).await, if prefix == "disk" { 507 } else { 412 });
+        assert_eq!(put_twice(&http, &old, 200_000, Some(("if-match", "\"7\""))).await, 412);
+        let ts = http.get(&format!("/v1/kv?{old}")).await.header("nomad-ts").to_owned();
+        assert_eq!(put_twice(&http, &old, 50_000, Some(("if-match", &ts))).await, 200);
+    }
+    assert_eq!(put_twice(&http, "key=memory/large", 1_050_000, None).await, 413);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_dry_run_of_a_put_needs_no_condition() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    succeeds(&cluster, "config set value_max_bytes 2MiB");
+    succeeds(&cluster, "class set cart/ persistent writes=available ttl=1h");
+    let schema =
+        json!({ "title": "item", "x-prefix": "cart/item/", "properties": { "n": { "type": "integer" } } });
+    http.put("/v1/schemas/item").json(schema).await.ok();
+    http.put("/v1/kv?key=cart/a&dry_run=true").body("1").await.expect(204);
+    http.get("/v1/kv?key=cart/a").await.problem(404, "not_found");
+    assert!(put_twice(&http, "key=cart/a", 10, None).await < 300);
+    for (query, bytes, condition, status) in [
+        ("key=cart/a", 3 << 19, None, 400),
+        ("key=cart/a", 3 << 20, None, 413),
+        ("key=cart/a&expires_at_ms=0", 10, None, 409),
+        ("key=cart/item/1", 10, None, 400),
+        ("key=cart/a", 10, Some(("if-match", "*")), 400),
+    ] {
+        assert_eq!(put_twice(&http, query, bytes, condition).await, status, "{query} {bytes}");
+    }
+
+    // A condition would need the permission to read.
+    succeeds(&cluster, "role add logger write:log/");
+    succeeds(&cluster, "user add ann --role logger");
+    let ann = Http::user(&cluster, 0, "ann").await;
+    assert_eq!(put_twice(&ann, "key=log/1", 10, None).await, 200);
+    assert_eq!(put_twice(&ann, "key=log/1", 3 << 20, None).await, 413);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,7 +47,9 @@ async fn user_gets_roles_and_a_token_and_loses_them() {
     send(&http, r#"PUT /roles/shop {"rules":["write:shop/"]}"#).await.ok();
     assert_eq!(who("verb=write&key=shop/1").await, json!(["admin", "ann"]));
 
-    let changed = send(&http, r#"POST /users/ann/roles {"grant":["monitor"],"revoke":["shop"]}"#).await.ok();
+    let mut changed =
+        send(&http, r#"POST /users/ann/roles {"grant":["monitor"],"revoke":["shop"]}"#).await.ok();
+    assert_eq!(changed.as_object_mut().unwrap().remove("undo").unwrap()["json"]["grant"], json!(["shop"]));
     assert_eq!(changed["roles"], json!(["monitor"]));
     assert_eq!(changed, http.get("/v1/users/ann").await.ok());
     ann.get("/v1/cluster").await.ok();

@@ -187,7 +187,9 @@ async fn settings_change_only_at_the_expected_version() {
     http.get(path).header("if-match", &list).await.ok();
     assert_eq!(put(&list, json!(3000)).await.ok()["value"], 3000);
     put(&list, json!(4000)).await.problem(412, "condition_failed");
-    assert_eq!(http.delete(path).await.ok(), first.json());
+    let mut reset = http.delete(path).await.ok();
+    assert_eq!(reset.as_object_mut().unwrap().remove("undo").unwrap()["json"]["value"], "3000");
+    assert_eq!(reset, first.json());
     // The value is the default again, but it is another version.
     put(first.header("etag"), json!(1000)).await.problem(412, "condition_failed");
 

@@ -43,6 +43,7 @@ pub enum Job {
         kept: bool,
     },
     /// Show a job's progress until it ends or halts; exit code 1 unless it completes
+    #[command(add = crate::input::effect::ReadOnly)]
     Watch {
         /// ID of the job
         id: u64,
@@ -81,7 +82,7 @@ pub struct Revert {
     #[arg(long)]
     detach: bool,
 
-    /// Count the keys and name the conflicts of an undo, and change nothing
+    /// Count the keys and name the conflicts, and change nothing
     #[arg(long)]
     pub dry_run: bool,
 

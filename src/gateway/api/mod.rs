@@ -12,6 +12,7 @@
 //! | [`upload_queue`] | the bound on the uploads of a connection that wait for memory |
 //! | [`extract`] | strict extractors for query strings, paths and bodies |
 //! | [`json`] | timestamps and binary data in JSON |
+//! | `undo` | the request that reverts a change |
 //! | [`etag`] | entity tags, and the lists of them in conditions |
 //! | [`gzip`] | compression, and decompression of a known length |
 //! | [`grpc`] | gRPC's framing, as adapters from functions to routes |
@@ -26,6 +27,7 @@ pub mod call;
 pub mod upload_queue;
 pub mod extract;
 pub mod json;
+mod undo;
 pub mod etag;
 pub mod gzip;
 pub mod grpc;
@@ -35,3 +37,4 @@ pub use call::Call;
 pub use extract::{Json, Path, Query};
 pub use json::Ts;
 pub use problem::{Code, OrProblem, Problem};
+pub use undo::{UndoRequest, Undoable};

@@ -4,12 +4,13 @@ use axum::http::HeaderMap;
 use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
 use nodenomad_admin::Outcome;
-use nodenomad_admin::config::Change;
+use nodenomad_admin::config::{Change, Changed};
 use nodenomad_api::etag::{self, EntityTag};
-use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem, Query};
+use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem, Query, UndoRequest};
 use nodenomad_model::metadata::config;
 use nodenomad_view::settings::SettingView;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use utoipa::{IntoResponses, ToSchema};
 
 use super::admin::{ForCaller, Warned};
@@ -37,6 +38,10 @@ pub struct Setting {
     /// The timestamp of the last change, or 0.
     #[serde(skip)]
     pub version: u64,
+    /// In the response to a change: the request that reverts it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    undo: Option<UndoRequest>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -179,7 +184,7 @@ async fn run(
     value: Option<String>,
     if_version: Option<u64>,
     dry_run: bool,
-) -> Result<(Outcome<u64>, Setting), Problem> {
+) -> Result<(Outcome<Changed>, Setting), Problem> {
     let setting = definition(name)?;
     let mut change = Change::new(setting, value).for_caller(call)?;
     (change.if_version, change.dry_run) = (if_version, dry_run);
@@ -193,8 +198,20 @@ async fn run(
             problem
         },
     )?;
-    let setting = Setting::new(setting, value, is_set, changed.result);
+    let undo = changed.result.undo.as_ref().map(|undo| request_of(setting.name, undo));
+    let setting = Setting { undo, ..Setting::new(setting, value, is_set, changed.result.version) };
     Ok((changed, setting))
+}
+
+fn request_of(name: &str, change: &Change) -> UndoRequest {
+    UndoRequest {
+        method: if change.is_set() { "PUT" } else { "DELETE" },
+        path: format!("/v1/config/{name}"),
+        if_match: change.if_version.map(|version| EntityTag::plain(version).to_string()),
+        // As text, because JavaScript rounds large numbers.
+        json: change.is_set().then(|| json!({ "value": change.value.to_string() })),
+        body_b64: None,
+    }
 }
 
 fn definition(name: &str) -> Result<&'static config::Setting, Problem> {
@@ -224,7 +241,8 @@ impl Setting {
     fn new(setting: &config::Setting, value: u64, is_set: bool, version: u64) -> Setting {
         let SettingView { name, value, default, unit, doc, shown, .. } =
             SettingView::new(setting, value, is_set);
-        Setting { name, value, text: shown, default, is_set, unit, doc, allowed: setting.expected(), version }
+        let allowed = setting.expected();
+        Setting { name, value, text: shown, default, is_set, unit, doc, allowed, version, undo: None }
     }
 }
 

@@ -100,7 +100,8 @@ struct UndoOptions {
     /// Resolve each conflict for its own key, and revert all other keys.
     #[schema(inline, nullable = false)]
     on_conflict: Option<ConflictPolicy>,
-    /// Count the keys and name the conflicts of an undo, and change nothing. A cancellation has no dry run.
+    /// Count the keys and name the conflicts, and change nothing. That needs a job that is not running; for a
+    /// running job, only the start of its cancellation is checked.
     #[serde(default)]
     dry_run: bool,
 }
@@ -270,7 +271,8 @@ async fn post_resume(
 /// for it. The status is 409 if the job has ended or cannot be undone. Needs the job's permissions.
 #[utoipa::path(post, path = "/v1/jobs/{id}/cancel", operation_id = "cancelJob", tag = "Jobs",
     params(("id" = inline(Quantity), Path, example = 1)), request_body = UndoOptions,
-    responses((status = 202, description = "The cancellation has started", body = JobAction,
+    responses((status = 200, description = "The dry run; nothing was changed", body = JobAction),
+        (status = 202, description = "The cancellation has started", body = JobAction,
         headers(("Location" = String, description = "The URL that shows the progress")))))]
 async fn post_cancel(
     call: Call,
@@ -330,7 +332,8 @@ async fn revert(call: &Call, id: u64, reversal: Reversal, undo: UndoOptions) -> 
     }
     let slow = |_| {
         let cause = "the keys cannot be read within the request's timeout";
-        refused("cannot check the undo", cause, &format!("nomad job undo {id} --dry-run"))
+        let verb = if reversal == Reversal::Undo { "undo" } else { "cancel" };
+        refused("cannot complete the dry run", cause, &format!("nomad job {verb} {id} --dry-run"))
     };
     tokio::time::timeout(call.timeout(), revert).await.map_err(slow)?.for_caller(call).map(respond)
 }

@@ -6,13 +6,14 @@ use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
 use nodenomad_admin::{ErrorKind, Outcome, access::directory, roles};
-use nodenomad_api::{Call, Json, Path, Problem, Query};
+use nodenomad_api::{Call, Json, Path, Problem, Query, UndoRequest, Undoable};
 use nodenomad_model::metadata::access::{AccessError, RULES_MAX, Rule};
 use nodenomad_net::wire::Handover;
 use nodenomad_view::access::{self, RoleView};
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
 use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use super::admin::{ForCaller, Warned, missing, no_content};
 use super::dry_run::{DryRun, DryRunQuery};
@@ -49,7 +50,7 @@ pub struct NewRole {
     #[serde(default)]
     #[schema(max_items = 100)]
     rules: Vec<RuleText>,
-    /// Limits the REST and gRPC requests of each user with this role, at each node.
+    /// Limits the requests of each user with this role, at each node.
     requests_per_s: Option<RequestRate>,
 }
 
@@ -60,8 +61,17 @@ pub struct RoleDefinition {
     #[serde(default)]
     #[schema(max_items = 100)]
     rules: Vec<RuleText>,
-    /// Limits the REST and gRPC requests of each user with this role, at each node.
+    /// Limits the requests of each user with this role, at each node.
     requests_per_s: Option<RequestRate>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct RemovalQuery {
+    /// Returns the request that creates the role again, with status 200.
+    #[serde(default)]
+    undo: bool,
 }
 
 /// A rule with valid syntax.
@@ -167,15 +177,24 @@ pub async fn put(
 ///
 /// The status is 409 if the role is built in, or if a user still has it. Needs the `access` permission.
 #[utoipa::path(delete, path = "/v1/roles/{name}", operation_id = "removeRole", tag = "Roles",
-    params(("name" = inline(Name), Path, example = "shop")),
-    responses((status = 204, description = "The role was removed")))]
+    params(("name" = inline(Name), Path, example = "shop"), RemovalQuery),
+    responses((status = 200, description = "The role was removed", body = Undoable),
+        (status = 204, description = "The role was removed")))]
 pub async fn delete(
     call: Call,
-    _: NoQuery,
+    Query(query): Query<RemovalQuery>,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<Warned<StatusCode>, Problem> {
-    roles::remove(call.client(), &name).await.for_caller(&call).map(no_content)
+) -> Result<Response, Problem> {
+    let before = if query.undo { list(&call).await? } else { Vec::new() };
+    let removed = roles::remove(call.client(), &name).await.for_caller(&call)?;
+    let Some(role) = before.into_iter().find(|role| role.name == name) else {
+        return Ok(no_content(removed).into_response());
+    };
+    // No user had the role, so creating it restores everything.
+    let body = json!({ "name": name, "rules": role.rules, "requests_per_s": role.requests_per_s });
+    let undo = Some(UndoRequest::post("/v1/roles".to_owned(), Some(body)));
+    Ok(Warned(removed.warnings, Json(Undoable { undo })).into_response())
 }
 
 async fn store(

@@ -1,10 +1,12 @@
 //! `/v1/users`: adds and removes users, and changes their roles and passwords.
 
+use std::collections::BTreeSet;
+
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
 use nodenomad_admin::{access::directory, users};
-use nodenomad_api::{Call, Json, Path, Problem, Query};
+use nodenomad_api::{Call, Code, Json, Path, Problem, Query, UndoRequest};
 use nodenomad_model::metadata::access::ROLES_OF_USER_MAX;
 use nodenomad_model::wire::{CredentialRecord, UserRecord};
 use nodenomad_net::identity::Secrets;
@@ -12,6 +14,7 @@ use nodenomad_net::identity::password::{PASSWORD_MAX_BYTES, PasswordHash, normal
 use nodenomad_net::wire::Handover;
 use nodenomad_view::access::{self, PASSWORD_MIN_CHARS, UserView};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
 use super::admin::{ForCaller, Warned, missing, no_content, refused};
@@ -27,6 +30,10 @@ pub struct User {
     created_at_ms: u64,
     /// The number of certificates, tokens and passwords.
     credentials: usize,
+    /// In the response to a change of roles: the request that reverts it, unless the caller can no longer send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    undo: Option<UndoRequest>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -59,6 +66,9 @@ pub struct RoleChange {
     #[serde(default)]
     #[schema(max_items = 100)]
     revoke: Vec<Name>,
+    /// The status is 412 unless the user has exactly these roles when the request arrives.
+    #[schema(max_items = 100)]
+    if_roles: Option<Vec<Name>>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -188,19 +198,33 @@ pub async fn post_roles(
     Path(Name(name)): Path<Name>,
     Json(change): Json<RoleChange>,
 ) -> Result<Response, Problem> {
+    let expected = change.if_roles.map(role_names).transpose()?;
     let change = users::RoleChange { grant: role_names(change.grant)?, revoke: role_names(change.revoke)? };
     // Read first, because the change can revoke the caller's own permission.
     let (all, dry_run) = (directory(call.client()).await.for_caller(&call)?, handover.dry_run);
+    let before = all.users.iter().find(|it| it.name == name).map(|it| &it.roles[..]);
+    if let Some((before, expected)) = before.zip(expected)
+        && BTreeSet::from_iter(before) != BTreeSet::from_iter(&expected)
+    {
+        return Err(Problem::new(Code::ConditionFailed, format!("cannot change the roles of {name}"))
+            .because("they have changed in the meantime")
+            .hint("nomad user ls"));
+    }
     let changed = users::change_roles(call.client(), &name, change, handover.decision(), dry_run).await;
     let mut changed = changed.for_caller(&call)?;
     let user = user(&changed.result, &all.credentials);
-    if !dry_run {
-        return Ok(Warned(changed.warnings, Json(user)).into_response());
+    let is_own = call.caller().name().is_some_and(|own| own == name);
+    let lockout = users::lockout(&all, &user.roles).filter(|_| is_own);
+    if dry_run {
+        changed.warnings.extend(lockout);
+        return Ok(DryRun::new(&changed).with(user));
     }
-    if call.caller().name().is_some_and(|own| own == name) {
-        changed.warnings.extend(users::lockout(&all, &user.roles));
-    }
-    Ok(DryRun::new(&changed).with(user))
+    let undo = before.filter(|_| lockout.is_none()).map(|before| {
+        let users::RoleChange { grant, revoke } = users::RoleChange::between(&user.roles, before);
+        let body = json!({ "grant": grant, "revoke": revoke, "if_roles": user.roles });
+        UndoRequest::post(format!("/v1/users/{name}/roles"), Some(body))
+    });
+    Ok(Warned(changed.warnings, Json(User { undo, ..user })).into_response())
 }
 
 /// Make a user the owner of a view or a backup
@@ -261,5 +285,5 @@ fn role_names(roles: Vec<Name>) -> Result<Vec<String>, Problem> {
 
 fn user(record: &UserRecord, credentials: &[CredentialRecord]) -> User {
     let UserView { name, roles, created_at_ms, credentials } = access::user(record, credentials);
-    User { name, roles, created_at_ms, credentials }
+    User { name, roles, created_at_ms, credentials, undo: None }
 }

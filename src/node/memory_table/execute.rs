@@ -4,9 +4,9 @@ use bytes::Bytes;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::data::row::{RowKind, Version};
-use nodenomad_model::shard::evaluate::{EvaluationFailure, evaluate_unlogged};
+use nodenomad_model::shard::evaluate::{DRY_RUN_STAMP, EvaluationFailure, evaluate_unlogged};
 use nodenomad_model::wire::operation::Change;
-use nodenomad_model::wire::{Operation, Refusal};
+use nodenomad_model::wire::{Condition, Operation, Refusal, condition};
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::{
     MemoryReply, MemoryRequest, MemoryResult, MemoryStatus, MemoryVerdict, RangeReply,
@@ -102,6 +102,15 @@ impl Table {
     fn evaluate(&mut self, operation: &Operation, policy: Policy<'_>) -> MemoryResult {
         let failed = |status: MemoryStatus| MemoryResult { status: status.into(), ..MemoryResult::default() };
         let stamp = self.next_stamp();
+        if let Some(Condition { kind: Some(condition::Kind::Stamp(DRY_RUN_STAMP)) }) = &operation.condition
+            && let Some(Change::Put(put)) = &operation.change
+        {
+            let row = Row::new(&operation.key, &put.value, stamp, Timestamp::MAX, Usage::default());
+            let old_cost = self.peek(&operation.key).map_or(0, Row::cost);
+            if let Err(status) = self.admit(row.cost(), old_cost, policy) {
+                return failed(status);
+            }
+        }
         let current = || self.peek(&operation.key).map(to_version);
         let (result, written) = match evaluate_unlogged(operation, stamp, current) {
             Ok(evaluated) => evaluated,

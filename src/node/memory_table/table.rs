@@ -151,30 +151,42 @@ impl Table {
         let old_cost = old.map_or(0, |position| self.rows.row(position).cost());
         let usage = old.map(|position| self.rows.row(position).usage).unwrap_or_default();
         row.usage = usage.used(self.count_access());
-        let limit = self.limit(policy.max_bytes);
-        // A table that is above a lowered limit only stops growing. Sweeps shrink it, in steps.
-        let (target, cost) = (limit.max(self.rows.bytes()), row.cost());
-        let fits = |table: &Table, freed: u64| table.rows.bytes() - freed + cost <= target;
-        if !fits(self, old_cost) {
-            if cost > limit {
-                return Err(MemoryStatus::TooLarge);
-            }
-            if policy.class.evict == Evict::No {
-                self.remove_dead_rows();
-                if !fits(self, old_cost) {
-                    return Err(MemoryStatus::Full);
-                }
-            } else {
-                old.take().into_iter().for_each(|position| self.remove(position));
-                while !fits(self, 0) {
-                    let victim = self.choose_victim(policy.class.evict);
-                    self.evict(victim);
-                }
+        let cost = row.cost();
+        let target = self.admit(cost, old_cost, policy)?;
+        if self.rows.bytes() - old_cost + cost > target {
+            old.take().into_iter().for_each(|position| self.remove(position));
+            while self.rows.bytes() + cost > target {
+                let victim = self.choose_victim(policy.class.evict);
+                self.evict(victim);
             }
         }
         self.record_change(row.key());
         self.store(old, row);
         Ok(())
+    }
+
+    /// Decides whether a row of `cost` bytes can replace one of `old_cost`, and returns the size to which the table must
+    /// then evict. No live row changes.
+    pub(crate) fn admit(
+        &mut self,
+        cost: u64,
+        old_cost: u64,
+        policy: Policy<'_>,
+    ) -> Result<u64, MemoryStatus> {
+        let limit = self.limit(policy.max_bytes);
+        // A table that is above a lowered limit only stops growing. Sweeps shrink it, in steps.
+        let target = limit.max(self.rows.bytes());
+        let fits = |table: &Table| table.rows.bytes() - old_cost + cost <= target;
+        if !fits(self) {
+            if cost > limit {
+                return Err(MemoryStatus::TooLarge);
+            }
+            if policy.class.evict == Evict::No {
+                self.remove_dead_rows();
+                return fits(self).then_some(target).ok_or(MemoryStatus::Full);
+            }
+        }
+        Ok(target)
     }
 
     /// Stores a row regardless of the limit. `old` is the position of the row with the same key.

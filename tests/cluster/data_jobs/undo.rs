@@ -1,6 +1,7 @@
 //! What an undo reverts, what it keeps, and when it is refused.
 
 use bytes::Bytes;
+use nodenomad_admin::jobs::{self, JobOptions, Reversal};
 use nodenomad_client::{Error, PutOptions};
 use nodenomad_graph::{Graph, GraphOptions, Vertex};
 use nodenomad_model::clock::time::Timestamp;
@@ -438,4 +439,46 @@ fn a_class_with_a_max_returns_after_its_rows() {
         assert_eq!(numbers(&client).await, expected(|n| n));
         assert!(client.newest_map().await.unwrap().classes().get(b"p").is_some());
     });
+}
+
+#[test]
+fn the_dry_run_of_a_cancellation_predicts_it_and_leaves_the_job_alone() {
+    for_seeds(
+        "the_dry_run_of_a_cancellation_predicts_it_and_leaves_the_job_alone",
+        [1],
+        |world| async move {
+            let client = start(&world, 3).await;
+            let cancel = async |id, dry_run| {
+                let choice = RestoreChoice { dry_run, ..RestoreChoice::default() };
+                let options = JobOptions { choice: Some(&choice), ..JobOptions::default() };
+                jobs::revert(&client, id, Reversal::Cancel, false, &options).await
+            };
+            fill(&client).await;
+            let running = begin(&client, deletion("p")).await;
+            let checked = cancel(running, true).await.unwrap();
+            assert!(checked.summary.contains("would stop job"), "{}", checked.summary);
+            assert_eq!(settled(&client, running).await.state(), JobState::Done);
+            for dry_run in [true, false] {
+                assert!(
+                    cancel(running, dry_run).await.unwrap_err().to_string().contains("the job is complete")
+                );
+            }
+
+            fill(&client).await;
+            let job = paused(&world, &client, deletion("p")).await;
+            client.put(b"p00", row(1)).await.unwrap();
+            let before = numbers(&client).await;
+            let checked = cancel(job.id, true).await.unwrap();
+            let reverted = job.counts().changed - 1;
+            assert_eq!(
+                checked.summary,
+                format!("a cancellation of job {} would revert {reverted} keys", job.id)
+            );
+            assert!(checked.warnings.iter().any(|it| it.contains("p00")), "{:?}", checked.warnings);
+            assert_eq!(numbers(&client).await, before);
+            assert_eq!(settled(&client, job.id).await.state(), JobState::Paused);
+            assert_eq!(cancel(job.id, false).await.unwrap().result.changed, reverted);
+            assert_eq!(numbers(&client).await, expected(|n| n));
+        },
+    );
 }

@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_client::schema::{Schema, Schemas};
-use nodenomad_client::{BatchOperation, BatchState, Cause, Error, ReadOptions};
+use nodenomad_client::{BatchOperation, BatchState, ReadOptions};
 use nodenomad_model::data::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::{Delete, Operation, Put, operation};
-use nodenomad_net::wire::FailureCode;
 
-use super::{convert, write};
+use super::{check, convert, write};
 use crate::call::Call;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, operation::Kind};
@@ -96,15 +95,8 @@ async fn check_alone(call: &Call, checked: &BatchOperation) -> Result<(Key, Opti
         None => operation::Change::Delete(Delete {}),
     };
     let operation = Operation { key: key.to_bytes(), condition: None, change: Some(change) };
-    let Err(refusal) = call.caller().check_ahead(operation).await else { return Ok((key, value)) };
-    let code = refusal.code();
-    let cause = Cause::Failure { node: call.host().node(), code, message: refusal.message };
-    let error = match code {
-        FailureCode::FailureFull => Error::Full(cause),
-        FailureCode::FailureInvalid | FailureCode::FailureTooLarge => Error::Invalid(cause),
-        _ => Error::TimedOut(cause),
-    };
-    Err(Problem::from_error("cannot write this key", &error))
+    check::ahead(call, operation).await.or_problem("cannot write this key")?;
+    Ok((key, value))
 }
 
 impl<'a> Validator<'a> {

@@ -1,14 +1,19 @@
-//! The dry run of a put.
+//! The dry run of a put or a delete.
 //!
-//! The put is sent with a condition that no version satisfies. So the node that would apply it checks the permission,
-//! the size, the class, the schema and the guards, and the shard then reports the current row instead of writing.
+//! The write is sent with a condition that no version satisfies. So the node that would apply it checks the permission,
+//! the size, the class, the schema and the guards, and the shard then reports the current row instead of writing. Where
+//! no condition is allowed, the gateway's own node makes those checks.
 
-use bytes::Bytes;
 use futures_util::TryStreamExt;
-use nodenomad_client::Error;
 use nodenomad_client::schema::{Schema, Violation};
+use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::RequiredPermission;
 use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::reason::{self, NOT_UNIQUE};
+use nodenomad_model::shard::evaluate::DRY_RUN_STAMP;
+use nodenomad_model::wire;
+use nodenomad_net::wire::FailureCode;
 
 use super::write::{self, CANNOT_WRITE, Written};
 use super::{convert, read};
@@ -17,22 +22,28 @@ use crate::etag::NO_VERSION;
 use crate::problem::{OrProblem, Problem};
 use crate::proto::{self, condition::Test, operation::Kind};
 
-/// Fails as the put would. Unless `tests` is empty, one of them must hold; otherwise the result is the failed condition.
-pub async fn put(
+/// Fails as the write would. Unless `tests` is empty, one of them must hold; otherwise the result is the failed condition.
+pub async fn dry_run(
     call: &Call,
-    key: Bytes,
-    put: proto::PutOperation,
+    operation: proto::Operation,
     tests: &[Test],
     expires_at_ms: Option<u64>,
 ) -> Result<Option<Written>, Problem> {
-    // Such a class refuses every condition.
-    if tests.is_empty() && call.client().has_available_writes(&key) {
-        return write::authorize(call, &convert::key(&key)?).map(|()| None);
+    let key = convert::key(&operation.key)?;
+    let can_read = call.caller().is_allowed(RequiredPermission::Key(Verb::Read, key.as_bytes()));
+    if tests.is_empty() && (!can_read || call.client().has_available_writes(&operation.key)) {
+        write::authorize(call, &key)?;
+        let operation = write::to_wire(call, &operation, expires_at_ms)?;
+        return ahead(call, operation).await.or_problem(CANNOT_WRITE).map(|()| None);
     }
-    let value = put.value.clone();
-    let operation = proto::Operation { key: key.clone(), kind: Some(Kind::Put(put)) };
-    let never = Some(proto::Condition { test: Some(Test::Ts(NO_VERSION)) });
-    let current = write::write_expiring(call, operation, never, None, expires_at_ms).await?.current();
+    let attempt = |ts| {
+        let never = Some(proto::Condition { test: Some(Test::Ts(ts)) });
+        write::write_expiring(call, operation.clone(), never, None, expires_at_ms)
+    };
+    // A full class on disk lets a put replace a known version. The memory tier checks its space after the condition.
+    let in_memory = call.client().is_in_memory(&key);
+    let needs_space = !in_memory && !matches!(tests.first(), Some(Test::Ts(_)));
+    let current = attempt(if needs_space { DRY_RUN_STAMP } else { NO_VERSION }).await?.current();
     let holds = |test: &Test| match test {
         Test::Exists(exists) => *exists == current.is_some(),
         Test::Ts(ts) => current.as_ref().is_some_and(|row| row.ts == *ts),
@@ -41,7 +52,23 @@ pub async fn put(
     if !tests.is_empty() && !tests.iter().any(holds) {
         return Ok(Some(Written::ConditionFailed(current)));
     }
-    unique_values(call, &key, &value).await.map(|()| None)
+    match &operation.kind {
+        Some(Kind::Put(_)) if in_memory => attempt(DRY_RUN_STAMP).await.map(|_| None),
+        Some(Kind::Put(put)) => unique_values(call, &operation.key, &put.value).await.map(|()| None),
+        _ => Ok(None),
+    }
+}
+
+/// Returns the refusal that the gateway's own node predicts. The caller checks the permission first.
+pub(super) async fn ahead(call: &Call, operation: wire::Operation) -> Result<(), Error> {
+    let Err(refusal) = call.caller().check_ahead(operation).await else { return Ok(()) };
+    let code = refusal.code();
+    let cause = Cause::Failure { node: call.host().node(), code, message: refusal.message };
+    Err(match code {
+        FailureCode::FailureFull => Error::Full(cause),
+        FailureCode::FailureInvalid | FailureCode::FailureTooLarge => Error::Invalid(cause),
+        _ => Error::TimedOut(cause),
+    })
 }
 
 /// A write checks the unique indexes only after its condition, so the dry run reads them.

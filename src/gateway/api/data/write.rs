@@ -98,10 +98,7 @@ pub async fn write_expiring(
     expires_at_ms: Option<u64>,
 ) -> Result<Written, Problem> {
     let condition = condition.as_ref().map(convert::condition).transpose()?;
-    let mut forwarded = wire::Operation { condition, ..convert::operation(&operation)? };
-    if let (Some(at_ms), Some(wire::operation::Change::Put(put))) = (expires_at_ms, &mut forwarded.change) {
-        *put = with_expiry(call, &operation.key, std::mem::take(put), at_ms)?;
-    }
+    let forwarded = wire::Operation { condition, ..to_wire(call, &operation, expires_at_ms)? };
     let outcome = client_for(call, id)?.forward_write(forwarded).await;
     if let Some(copies) = outcome.as_ref().err().and_then(Error::accepted_copies) {
         return Ok(Written::Accepted { copies });
@@ -129,6 +126,18 @@ pub async fn write_expiring(
             Ok(Written::ConditionFailed(convert::found_row(operation.key, FoundRow { value, kind })))
         }
     }
+}
+
+pub(super) fn to_wire(
+    call: &Call,
+    operation: &proto::Operation,
+    expires_at_ms: Option<u64>,
+) -> Result<wire::Operation, Problem> {
+    let mut converted = convert::operation(operation)?;
+    if let (Some(at_ms), Some(wire::operation::Change::Put(put))) = (expires_at_ms, &mut converted.change) {
+        *put = with_expiry(call, &operation.key, std::mem::take(put), at_ms)?;
+    }
+    Ok(converted)
 }
 
 fn with_expiry(call: &Call, key: &[u8], put: wire::Put, expires_at_ms: u64) -> Result<wire::Put, Problem> {

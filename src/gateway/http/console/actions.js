@@ -4,7 +4,7 @@ import { call, get, post, send, warningsOf } from './api.js';
 import { nomad, quote } from './bytes.js';
 import { actionDialog, openDialog, report } from './dialog.js';
 import { capital, count, duration, NONE, size } from './format.js';
-import { countdown, perform } from './notices.js';
+import { countdown, perform, undoBy } from './notices.js';
 import { Guarded } from './session.js';
 import { facts, meter, prose, status, table, time, typed } from './widgets.js';
 
@@ -244,58 +244,37 @@ export const RebalanceDialog = () =>
     }),
   });
 
-/** @typedef {{ name: string, value: number, text: string, is_set: boolean, etag: string }} SettingVersion */
-
-/**
- * @param {Response} response
- * @returns {Promise<SettingVersion>}
- */
-const settingIn = async (response) => ({ ...(await response.json()), etag: response.headers.get('ETag') });
-
-/**
- * @param {SettingVersion} before The request fails if the setting has changed since.
- * @param {string | number | null} value Null restores the default.
- * @param {import('./api.js').Options} [options]
- */
-const sendSetting = (before, value, options) =>
-  send(value === null ? 'DELETE' : 'PUT', `config/${before.name}`, {
-    ...options,
-    headers: { 'If-Match': before.etag },
-    json: value === null ? undefined : { value },
-  });
-
-/**
- * @param {SettingVersion} before
- * @param {string | number | null} value
- * @returns {Promise<Outcome>}
- */
-async function changeSetting(before, value) {
-  const response = await sendSetting(before, value);
-  const after = await settingIn(response);
-  return {
-    text: `${after.name} is now ${after.text}.`,
-    warnings: warningsOf(response),
-    undo: async () => ({ ...(await changeSetting(after, before.is_set ? before.value : null)), undo: undefined }),
-  };
-}
-
 /**
  * The dialog that changes a setting. It replaces only the value that its dry run has shown.
  * @param {string} name
  * @param {string | null} value Null restores the default.
  * @param {Omit<import('./dialog.js').Action<unknown>, 'dryRun' | 'effects' | 'run'>} action
  */
-export const settingDialog = (name, value, action) =>
-  actionDialog({
+export function settingDialog(name, value, action) {
+  /** @type {(etag: string, options?: import('./api.js').Options) => Promise<Response>} */
+  const change = (etag, options) =>
+    send(value === null ? 'DELETE' : 'PUT', `config/${name}`, {
+      ...options,
+      headers: { 'If-Match': etag },
+      json: value === null ? undefined : { value },
+    });
+  return actionDialog({
     ...action,
     inputs: [value],
     async dryRun(signal) {
-      const before = await settingIn(await send('GET', `config/${name}`, { signal }));
-      return { before, after: await (await sendSetting(before, value, { query: { dry_run: true }, signal })).json() };
+      const current = await send('GET', `config/${name}`, { signal });
+      const [etag, { text }] = [current.headers.get('ETag') ?? '', await current.json()];
+      return { etag, before: text, after: await (await change(etag, { query: { dry_run: true }, signal })).json() };
     },
-    effects: ({ before, after }) => [report(after), facts([['Current value', prose(before.text)]])],
-    run: ({ before }) => changeSetting(before, value),
+    effects: ({ before, after }) => [report(after), facts([['Current value', prose(before)]])],
+    async run({ etag, before }) {
+      const response = await change(etag);
+      const { text, undo } = await response.json();
+      const warnings = warningsOf(response);
+      return { text: `${name} is now ${text}.`, warnings, undo: undoBy(undo, `${name} is now ${before}.`) };
+    },
   });
+}
 
 export function LimitDialog() {
   const [text, setText] = useState('');

@@ -14,6 +14,9 @@ import { signal } from './vendor/preact.js';
 /** Longer than the server's default timeout, so that its more exact error arrives first. */
 const TIMEOUT_MS = 15_000;
 
+/** Enough for the largest value on a slow connection. */
+export const TRANSFER_MS = 120_000;
+
 /** The options of a request that may read or delete every key of a prefix. They ask for the server's longest timeout. */
 export const LONG_REQUEST = { headers: { 'Nomad-Timeout-Ms': '60000' }, timeoutMs: 65_000 };
 
@@ -61,7 +64,7 @@ export function url(path, query = {}) {
 export async function send(method, path, options = {}) {
   const { query, json, body, headers, signal: cancelled, timeoutMs = TIMEOUT_MS } = options;
   // Without the server's own error object, nothing proves that a write was not applied.
-  const outcome = method === 'GET' ? 'nothing_changed' : 'unknown';
+  const outcome = method === 'GET' || query?.dry_run ? 'nothing_changed' : 'unknown';
   const timeout = AbortSignal.timeout(timeoutMs);
   const response = await fetch(url(path, query), {
     method,

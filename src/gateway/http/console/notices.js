@@ -1,7 +1,8 @@
 // Notices about finished actions. A reversible action offers Undo with a countdown, instead of asking beforehand.
 import { html, signal, useEffect, useRef, useState } from './vendor/preact.js';
 import { announce } from './announce.js';
-import { loginExpired } from './api.js';
+import { loginExpired, send, TRANSFER_MS, warningsOf } from './api.js';
+import { fromBase64 } from './bytes.js';
 import { duration } from './format.js';
 import { revision } from './resource.js';
 import { Failure, prose, symbol } from './widgets.js';
@@ -64,6 +65,26 @@ export async function once(action) {
  * @param {() => Promise<Outcome>} action
  */
 export const perform = (action) => once(() => action().then(notify, (error) => notify({ text: '', error })));
+
+/**
+ * The undo that sends the request which the server has returned for a change, if it has returned one.
+ * @param {{ method: string, path: string, if_match?: string, json?: object, body_b64?: string } | null} request
+ * @param {string} text The notice after the undo.
+ * @returns {Outcome['undo']}
+ */
+export function undoBy(request, text) {
+  if (!request) return undefined;
+  return async () => {
+    const response = await send(request.method, request.path.replace('/v1/', ''), {
+      headers: request.if_match ? { 'If-Match': request.if_match } : {},
+      json: request.json ?? undefined,
+      body: fromBase64(request.body_b64 ?? ''),
+      timeoutMs: TRANSFER_MS,
+    });
+    const pending = response.status === 202 && 'The undo is accepted, but not committed yet.';
+    return { text: pending || text, warnings: warningsOf(response) };
+  };
+}
 
 export const clearNotices = () => (notices.value = []);
 

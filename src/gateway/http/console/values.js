@@ -1,8 +1,8 @@
-// Reads and writes single keys. No read renews a key. A write applies only to the version that the user saw, and that of
-// a plain value can be undone.
-import { absent, ApiError, call, get, send } from './api.js';
+// Reads and writes single keys. No read renews a key. A write applies only to the version that the user saw, and the
+// server returns its undo.
+import { absent, get, send, TRANSFER_MS } from './api.js';
 import { escapeName, field, startsWith, toBase64 } from './bytes.js';
-import { notify } from './notices.js';
+import { notify, undoBy } from './notices.js';
 
 /** @typedef {import('./bytes.js').Bytes} Bytes */
 /** @typedef {import('./notices.js').Outcome} Outcome */
@@ -16,16 +16,10 @@ import { notify } from './notices.js';
  *   length?: number, elements?: Record<string, any>[], next?: string }} Version
  */
 /** @typedef {{ prefix: Bytes, class: string, options: Record<string, string | undefined> }} DataClass */
+/** @typedef {{ undo: Parameters<typeof undoBy>[0], state?: 'accepted' }} Edit */
 
 /** How much of a value the page shows. */
 export const SHOWN_BYTES = 65_536;
-/** Enough for the largest value on a slow connection. */
-const TRANSFER_MS = 120_000;
-/** How long an available write waits for the current version. */
-const CHECK_MS = '2000';
-
-export const changed = () =>
-  new ApiError(412, { error: 'the key has changed since you opened it; nothing was changed' });
 
 /**
  * Reads a key of any type. Returns null if it does not exist.
@@ -52,17 +46,17 @@ export const wholeValue = (key, at) => ({
 });
 
 /**
- * Returns what restores a version of a plain value exactly.
+ * Returns all of an earlier version of a plain value.
  * @param {Bytes} key
  * @param {Version} version
- * @param {string | null} at
+ * @param {string} at
  * @returns {Promise<Content>}
  */
 export async function complete(key, version, at) {
   const expiresAtMs = version.expiresAtMs ?? 0;
   if (version.bytes.length === version.size) return { bytes: version.bytes, expiresAtMs };
   const response = await send('GET', 'kv', { query: wholeValue(key, at), timeoutMs: TRANSFER_MS });
-  if (response.headers.get('Nomad-Ts') !== version.ts) throw changed();
+  if (response.headers.get('Nomad-Ts') !== version.ts) throw new Error('this version is no longer available');
   return { bytes: new Uint8Array(await response.arrayBuffer()), expiresAtMs };
 }
 
@@ -91,68 +85,36 @@ export const classOf = (classes, key) => classes.findLast(({ prefix }) => starts
 export const isAvailable = (owner) => owner?.options.writes === 'available';
 
 /**
- * Writes or deletes a key if its current version is `expected`. Returns the timestamp of the new version, null after a
- * deletion, and undefined if the write is accepted but not committed.
+ * Writes or deletes a key if it still has the version `expected`.
  * @param {Bytes} key
  * @param {Content | null} content Null deletes the key.
- * @param {string | null} expected Null expects that the key is absent.
- * @param {AbortSignal} [dryRun] Makes a put a dry run, which this signal cancels.
- * @returns {Promise<string | null | undefined>}
+ * @param {Version | null} expected Null expects that the key is absent.
+ * @param {{ dry_run?: boolean, signal?: AbortSignal }} options
+ * @returns {Promise<Edit>}
  */
-export async function write(key, content, expected, dryRun) {
-  /** @type {Record<string, string>} */
-  let headers = expected ? { 'If-Match': `"${expected}"` } : { 'If-None-Match': '*' };
-  if (isAvailable(classOf(await dataClasses(), key))) {
-    // This check misses a write that arrives just after it, which the class then merges by its own rules. It is
-    // skipped without a quorum, because the class exists to accept writes at such a time.
-    const options = { query: { key_b64: toBase64(key) }, headers: { 'Nomad-Timeout-Ms': CHECK_MS }, signal: dryRun };
-    const current = await call('GET', 'browse/key', options).catch((error) =>
-      error.code === 'unavailable' ? { ts: expected } : absent(error),
-    );
-    if ((current?.ts ?? null) !== expected) throw changed();
-    headers = {};
-  }
-  const expiry = { expires_at_ms: content?.expiresAtMs, ttl_ms: content?.ttlMs };
-  const query = { key_b64: toBase64(key), ...expiry, dry_run: dryRun && true };
-  const options = { query, headers, body: content?.bytes, timeoutMs: TRANSFER_MS, signal: dryRun };
-  const response = await send(content ? 'PUT' : 'DELETE', 'kv', options).catch((error) => {
-    throw error.status === 412 ? changed() : error;
-  });
-  if (dryRun || response.status === 202) return undefined;
-  return content ? (await response.json()).ts : null;
+export async function edit(key, content, expected, { dry_run, signal } = {}) {
+  const change = content ? { expires_at_ms: content.expiresAtMs, ttl_ms: content.ttlMs } : { delete: true };
+  const query = { key_b64: toBase64(key), expected: expected?.ts ?? 'none', ...change, dry_run };
+  return (await send('POST', 'kv/edit', { query, body: content?.bytes, timeoutMs: TRANSFER_MS, signal })).json();
 }
 
 /**
- * Replaces the version `expected`, and keeps all of its bytes for the undo, unless it is a collection.
+ * Replaces the version `expected`.
  * @param {Bytes} key
  * @param {Content | null} content
  * @param {Version | null} expected
  * @param {string} verb What the notice says has happened.
+ * @param {Edit} [checked] The dry run, if there was one. Its undo is the only one if the response is lost.
  * @returns {Promise<Outcome>}
  */
-export async function replace(key, content, expected, verb) {
-  const isCollection = expected !== null && expected.type !== 'value';
-  const before = expected && !isCollection ? await complete(key, expected, null) : null;
+export async function replace(key, content, expected, verb, checked) {
   const name = escapeName(key.slice(0, 60)) + (key.length > 60 ? '…' : '');
-  const accepted = { text: `The change to ${name} is accepted, but not committed yet.` };
-  const revert = async (/** @type {string | null} */ version) =>
-    (await write(key, before, version)) === undefined ? accepted : { text: `Undid the change to ${name}.` };
-
-  /** The undo of a write whose response was lost, which must first find out what has happened. */
-  async function revertIfApplied() {
-    const current = await read(key);
-    if (current?.ts === expected?.ts) return { text: `The change to ${name} has not been applied.` };
-    const bytes = current?.type === 'value' ? (await complete(key, current, null)).bytes : null;
-    const isOwn = content ? bytes?.length === content.bytes.length && startsWith(bytes, content.bytes) : !current;
-    if (!isOwn) throw changed();
-    return revert(current?.ts ?? null);
-  }
-
-  const written = await write(key, content, expected?.ts ?? null).catch((error) => {
-    const text = `The change to ${name} is in doubt.`;
-    if (error.outcomeUnknown && !isCollection) notify({ text, undo: revertIfApplied, lifeMs: Infinity });
+  const undoOf = (/** @type {Edit} */ { undo }) => undoBy(undo, `Undid the change to ${name}.`);
+  const undo = undoOf(checked ?? (await edit(key, content, expected, { dry_run: true })));
+  const made = await edit(key, content, expected).catch((error) => {
+    if (error.outcomeUnknown && undo) notify({ text: `The change to ${name} is in doubt.`, undo, lifeMs: Infinity });
     throw error;
   });
-  if (written === undefined) return accepted;
-  return { text: `${verb} ${name}.`, undo: isCollection ? undefined : () => revert(written) };
+  if (made.state === 'accepted') return { text: `The change to ${name} is accepted, but not committed yet.` };
+  return { text: `${verb} ${name}.`, undo: undoOf(made) };
 }

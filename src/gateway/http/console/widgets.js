@@ -114,12 +114,13 @@ export function Command({ text, label = 'command' }) {
 }
 
 /**
- * A hint from the server: a command to copy, or advice in words.
+ * A hint from the server. Only a line that runs as it is can be copied: one without words or placeholders.
  * @param {string | null | undefined} text
  */
 export function hint(text) {
   if (!text) return null;
-  return /^(nomad|curl) /.test(text) ? html`<${Command} text=${text} />` : html`<p class="muted">${prose(text)}</p>`;
+  const runs = text.startsWith('nomad ') && !/, |; (?!nomad )| (shows|lists|[A-Z]{2,})\b/.test(text);
+  return runs ? html`<${Command} text=${text} />` : html`<p class="muted">${prose(text)}</p>`;
 }
 
 /**

@@ -280,7 +280,7 @@ pub async fn key(call: Call, Query(query): Query<KeyParameters>) -> Result<Json<
     }))
 }
 
-async fn peek(call: &Call, key: &Key, from: Continuation, limit: u64) -> Result<Found, Problem> {
+pub(super) async fn peek(call: &Call, key: &Key, from: Continuation, limit: u64) -> Result<Found, Problem> {
     let client = call.client().peeking();
     if from.at != 0 || !client.is_in_memory(key) {
         let source = collections::source(from.at, false)?;

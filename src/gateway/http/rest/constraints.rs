@@ -24,7 +24,7 @@ pub fn add(description: &mut Value) {
         ["/v1/kv", "/v1/graph/edge"].map(|path| ["get", "put", "delete"].map(|method| (path, method)));
     let reads =
         ["/v1/range", "/v1/collections", "/v1/browse/keys", "/v1/browse/key"].map(|path| (path, "get"));
-    for (path, method) in methods.into_iter().flatten().chain(reads) {
+    for (path, method) in methods.into_iter().flatten().chain(reads).chain([("/v1/kv/edit", "post")]) {
         for parameter in paths[path][method]["parameters"].as_array_mut().into_iter().flatten() {
             match parameter["name"].as_str() {
                 Some("key") => parameter["schema"] = reference("Key"),

@@ -269,16 +269,16 @@ pub async fn put(
         ));
     }
     let put = proto::PutOperation { value, ttl_ms: query.ttl_ms.map_or(0, NonZeroU64::get) };
+    let operation = proto::Operation { key, kind: Some(Kind::Put(put)) };
     if query.dry_run == Some(true) {
         let tests = conditional::alternatives(&headers)?;
-        return match Box::pin(check::put(&call, key, put, &tests, query.expires_at_ms)).await? {
+        return match Box::pin(check::dry_run(&call, operation, &tests, query.expires_at_ms)).await? {
             Some(failed) => Err(condition_failed(failed.current())),
             None => Ok(StatusCode::NO_CONTENT.into_response()),
         };
     }
-    let kind = Kind::Put(put);
     let respond = |ts, _| ([(ETAG, entity_tag(ts))], Json(PutResult { ts: Ts(ts) })).into_response();
-    apply(&call, proto::Operation { key, kind: Some(kind) }, query.expires_at_ms, &headers, respond).await
+    apply(&call, operation, query.expires_at_ms, &headers, respond).await
 }
 
 /// Delete a key

@@ -12,6 +12,7 @@ mod txn;
 mod range;
 mod collections;
 mod browse;
+mod edit;
 mod query;
 mod changes;
 mod feeds;
@@ -39,6 +40,7 @@ pub(super) fn router() -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(kv::get, kv::put, kv::delete))
         .routes(routes!(kv::incr))
+        .routes(routes!(edit::edit))
         .merge(keys::router())
         .routes(routes!(txn::txn))
         .routes(routes!(txn::snapshot))

@@ -71,6 +71,8 @@ pub use {operations::EvaluationFailure, tiers::evaluate_unlogged};
 pub const RULES: u32 = SUPPORTED.highest.0;
 /// The maximum number of operations in one write.
 pub const OPERATIONS_MAX: usize = 1024;
+/// No version has this timestamp. As a condition, it marks a dry run: the leader first checks that the put has space.
+pub const DRY_RUN_STAMP: u64 = u64::MAX - 1;
 /// From this version on, an entry without writes can advance the watermark beyond the shard's last write.
 const IDLE_WATERMARK_SINCE: ClusterVersion = ClusterVersion(5);
 

@@ -10,6 +10,7 @@ use nodenomad_model::data::row::{RowKind, Version};
 use nodenomad_model::metadata::class::{Evict, PrefixClass, Storage, unmeasured_allowance};
 use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::reason;
+use nodenomad_model::shard::evaluate::DRY_RUN_STAMP;
 use nodenomad_model::wire::{Operation, Put, condition, operation};
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, GetReply, request};
 use nodenomad_replication::replica::{ReadRequest, Replica};
@@ -162,5 +163,6 @@ fn check_key_size(owner: &PrefixClass, bytes: u64) -> Result<(), Failure> {
 
 /// Whether the operation replaces one specific version, as a renewal does. It cannot add a key to a full prefix.
 fn replaces_known_version(operation: &Operation) -> bool {
-    matches!(operation.condition.as_ref().and_then(|it| it.kind.as_ref()), Some(condition::Kind::Stamp(_)))
+    let kind = operation.condition.as_ref().and_then(|it| it.kind.as_ref());
+    matches!(kind, Some(condition::Kind::Stamp(stamp)) if *stamp != DRY_RUN_STAMP)
 }

@@ -10,6 +10,7 @@ use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::data::row::RowKind;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::metadata::class::Writes;
 use nodenomad_model::reason::{NEEDS_TRANSACTION, OVERLOADED, fill};
 use nodenomad_model::shard::evaluate::check;
 use nodenomad_model::shard::fence::{claim, is_write};
@@ -161,16 +162,22 @@ impl NodeRequestHandler {
         Ok(())
     }
 
-    /// Returns the refusal that a put or delete would get from the settings, classes, guards and schemas, so that a
-    /// gateway can refuse a batch before its first write. Unique indexes are not checked.
+    /// Returns the refusal that a put or delete would get from the settings, classes, outbox, guards and schemas, for a
+    /// dry run, or to refuse a batch before its first write. Unique indexes are not checked.
     #[compile_once]
     pub async fn check_ahead(&self, operation: Operation) -> Result<(), Failure> {
         let mut write = Write { operations: vec![operation], ..Write::default() };
         let limit = self.value_limit(&write).await;
-        if let Some(operation::Change::Put(put)) = &write.operations[0].change
-            && put.value.len() as u64 > limit
-        {
-            return Err(value_too_large(put.value.len(), limit));
+        if let Operation { key, change: Some(operation::Change::Put(put)), .. } = &write.operations[0] {
+            let is_available = self.view.classes().of_stored(key).writes == Writes::Available;
+            if let Some(outbox) = is_available.then(|| self.counts.outbox.service()).flatten() {
+                let (key, change) =
+                    (key.clone(), Some(wire::available_write::Change::Put(put.value.clone())));
+                outbox.check_ahead(wire::AvailableWrite { key, seen: 0, ttl_ms: put.ttl_ms, change })?;
+            }
+            if put.value.len() as u64 > limit {
+                return Err(value_too_large(put.value.len(), limit));
+            }
         }
         match self.apply_classes(&mut write.operations) {
             // The client retries the real write until the prefix has been measured.

@@ -1,10 +1,11 @@
 // The dialogs that change users, roles and tokens.
 import { html, useState } from '../vendor/preact.js';
 import { select, useForce } from '../actions.js';
-import { ApiError, call, get, post } from '../api.js';
+import { call, post } from '../api.js';
 import { nomad } from '../bytes.js';
 import { closeDialog, Dialog, openDialog, report } from '../dialog.js';
-import { can, checkIdentity } from '../session.js';
+import { undoBy } from '../notices.js';
+import { checkIdentity } from '../session.js';
 import { Command, facts, nameField, prose, typed } from '../widgets.js';
 import { requestDialog } from './request-dialog.js';
 
@@ -35,27 +36,6 @@ const without = (all, others) => all.filter((one) => !others.includes(one));
 export const list = (names) => (names.length ? prose(names.join(', ')) : 'None');
 
 /**
- * Changes the roles of a user who still has the roles `before`. The undo has the same condition.
- * @param {string} name
- * @param {string[]} before
- * @param {string[]} after
- * @param {boolean} [stop_work]
- * @returns {Promise<import('../notices.js').Outcome>}
- */
-async function changeRoles(name, before, after, stop_work) {
-  /** @type {User} */
-  const { roles } = await get(pathOf('users', name));
-  if (without(roles, before).length || without(before, roles).length) {
-    throw new ApiError(412, { error: `the roles of ${name} have changed in the meantime; nothing was changed` });
-  }
-  const json = { grant: without(after, before), revoke: without(before, after) };
-  await call('POST', `${pathOf('users', name)}/roles`, { json, query: { stop_work: stop_work || null } });
-  await checkIdentity();
-  const undo = async () => ({ ...(await changeRoles(name, after, before)), undo: undefined });
-  return { text: `Changed the roles of ${name}.`, undo: can('access') ? undo : undefined };
-}
-
-/**
  * Adds a user, or changes the roles of `user`.
  * @param {{ user?: User, roles: Role[] }} props
  */
@@ -76,8 +56,13 @@ export function UserDialog({ user, roles }) {
   /** @type {(verb: string, names: string[]) => string[]} */
   const line = (verb, names) => (names.length ? [nomad(`user ${verb}`, [name, ...names])] : []);
   const [path, options] = user
-    ? [`${pathOf('users', name)}/roles`, { json: { grant, revoke }, query: { stop_work: stopWork } }]
+    ? [`${pathOf('users', name)}/roles`, { json: { grant, revoke, if_roles: before }, query: { stop_work: stopWork } }]
     : ['users', { json: { name, roles: chosen } }];
+  async function changeRoles() {
+    const { undo } = await call('POST', path, options);
+    await checkIdentity();
+    return { text: `Changed the roles of ${name}.`, undo: undoBy(undo, `Restored the roles of ${name}.`) };
+  }
   return requestDialog(['POST', path, options], {
     title: user ? html`Roles of ${prose(name)}` : 'Add a user',
     fields: html`${!user && nameField(name, setName)}
@@ -106,7 +91,7 @@ export function UserDialog({ user, roles }) {
         ),
     verb: user ? 'Save' : 'Add user',
     incomplete: user ? !grant.length && !revoke.length && 'Choose other roles.' : !name,
-    ...(user ? { run: () => changeRoles(name, before, chosen, stopWork) } : { done: () => `Added user ${name}.` }),
+    ...(user ? { run: changeRoles } : { done: () => `Added user ${name}.` }),
   });
 }
 
@@ -142,18 +127,10 @@ export function RoleDialog() {
   });
 }
 
-/**
- * The cluster refuses to remove a role that is in use, so adding it again restores everything.
- * @param {string} name
- */
+/** @param {string} name */
 export async function removeRole(name) {
-  const { rules, requests_per_s } = await get(pathOf('roles', name));
-  await call('DELETE', pathOf('roles', name));
-  const undo = () =>
-    post('roles', { name, rules, requests_per_s: requests_per_s ?? undefined }).then(() => ({
-      text: `Restored role ${name}.`,
-    }));
-  return { text: `Removed role ${name}.`, undo };
+  const removed = await call('DELETE', pathOf('roles', name), { query: { undo: true } });
+  return { text: `Removed role ${name}.`, undo: undoBy(removed?.undo, `Restored role ${name}.`) };
 }
 
 /** @param {{ user: string, token: string }} props */

@@ -69,13 +69,8 @@ function RevertDialog({ id, verb, first = '' }) {
         ${Object.entries(POLICIES).map(([value, label]) => html`<option value=${value}>${label}</option>`)}
       </select></label>`,
     inputs: [policy],
-    async dryRun(signal) {
-      const json = { ...body, dry_run: true };
-      if (verb === 'undo') return call('POST', `jobs/${id}/undo`, { ...LONG_REQUEST, json, signal });
-      const job = await get(`jobs/${id}`, {}, signal);
-      const summary = `${job.description}: ${counts(job)} so far`;
-      return { summary, warnings: ['a cancellation has no dry run, because the job is unfinished'] };
-    },
+    dryRun: (signal) =>
+      call('POST', `jobs/${id}/${verb}`, { ...LONG_REQUEST, json: { ...body, dry_run: true }, signal }),
     effects: report,
     command: `nomad job ${verb} ${id}${policy && ` --on-conflict ${policy}`}`,
     verb: `${capital(verb)} job`,

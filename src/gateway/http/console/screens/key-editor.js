@@ -7,7 +7,7 @@ import { editableText, fromHex, fromText, hasSpecial, hex, keyCommand, toBase64 
 import { actionDialog } from '../dialog.js';
 import { capital, duration, moment, settingText, size } from '../format.js';
 import { replaceQuery } from '../route.js';
-import { classOf, dataClasses, isAvailable, read, replace, SHOWN_BYTES, write } from '../values.js';
+import { classOf, dataClasses, edit, isAvailable, read, replace, SHOWN_BYTES } from '../values.js';
 import { Choice, facts, name, source, typed } from '../widgets.js';
 import { conflict } from './request-dialog.js';
 
@@ -146,8 +146,7 @@ export function KeyEditor({ stem, version }) {
     async dryRun(signal) {
       const owner = classOf(await dataClasses(signal), key);
       try {
-        await write(key, content, base?.ts ?? null, signal);
-        return { owner };
+        return { owner, checked: await edit(key, content, base, { dry_run: true, signal }) };
       } catch (error) {
         if (!(error instanceof ApiError && error.status === 412)) throw error;
         return { owner, other: await read(key, { signal }) };
@@ -169,8 +168,8 @@ export function KeyEditor({ stem, version }) {
     command: putCommand(key, content.bytes, file?.name, ttl ? ['--ttl', ttl] : []),
     verb: 'Save',
     incomplete: !value || !key.length || ttlMs === 0,
-    async run() {
-      const outcome = await replace(key, content, base, 'Saved');
+    async run({ checked }) {
+      const outcome = await replace(key, content, base, 'Saved', checked);
       replaceQuery({ key: toBase64(key), at: null });
       return outcome;
     },

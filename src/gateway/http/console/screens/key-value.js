@@ -9,7 +9,7 @@ import { perform } from '../notices.js';
 import { useResource } from '../resource.js';
 import { linkWith, replaceQuery } from '../route.js';
 import { Refusable } from '../session.js';
-import { changed, complete, read, replace, SHOWN_BYTES, wholeValue } from '../values.js';
+import { complete, edit, read, replace, SHOWN_BYTES, wholeValue } from '../values.js';
 import { Choice, Command, Escaped, facts, loaded, name, time } from '../widgets.js';
 import { KeyEditor } from './key-editor.js';
 import { Elements } from './key-elements.js';
@@ -109,10 +109,7 @@ const DeleteDialog = ({ name: key, version }) =>
   actionDialog({
     title: `Delete the ${version.type.replace('_', ' ')}`,
     fields: html`<p>${name(key)}</p>`,
-    async dryRun(signal) {
-      if ((await read(key, { signal }))?.ts !== version.ts) throw changed();
-      return true;
-    },
+    dryRun: (signal) => edit(key, null, version, { dry_run: true, signal }),
     effects: () =>
       facts([
         ['Deleted elements', count(version.length)],
@@ -121,7 +118,7 @@ const DeleteDialog = ({ name: key, version }) =>
     command: keyCommand('kv del', key),
     verb: 'Delete',
     danger: true,
-    run: () => replace(key, null, version, 'Deleted'),
+    run: (checked) => replace(key, null, version, 'Deleted', checked),
   });
 
 /**

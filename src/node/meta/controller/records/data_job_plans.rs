@@ -167,8 +167,10 @@ impl Controller {
         let is_partial = !choice.ranges.is_empty();
         let obstacle = if target.has_kept_keys && !choice.is_per_key() {
             Some("is undone already; only a conflict policy reverts the keys that were kept")
-        } else if target.is_unfinished() && (is_partial || choice.dry_run) {
-            Some("is unfinished, and a cancellation has neither a key selection nor a dry run")
+        } else if target.is_unfinished() && is_partial {
+            Some("is unfinished, and a cancellation has no key selection")
+        } else if target.is_active() && choice.dry_run {
+            Some("is running, and a dry run does not pause it")
         } else if is_partial && target.has_defined && !target.has_kept_keys {
             Some("has changed definitions, so its first undo must cover all its keys")
         } else if target.may_miss_deletes() && !(undo.overwrite || choice.is_per_key()) {

@@ -50,17 +50,13 @@ impl Controller {
             (Some(value), read_at) => MetadataBatch::default().put(&key, value.clone(), read_at),
         };
         let SettingState { name, value: old, .. } = before;
-        history.push(SettingChange {
-            stamp: 0,
-            name: name.clone(),
-            old,
-            new: value.clone(),
-            user: user.to_owned(),
-        });
+        let entry =
+            SettingChange { stamp: 0, name: name.clone(), old, new: value.clone(), user: user.to_owned() };
+        history.push(entry.clone());
         let change = change.put(&SystemKey::ConfigHistory, history.encode_to_vec(), history_read_at);
         let stamp = self.metadata.commit(change).await?.0;
         tracing::info!(setting = set.name, value = set.value, reset = set.reset, "setting changed");
-        Ok(config_reply(vec![SettingState { name, value, stamp }], Vec::new()))
+        Ok(config_reply(vec![SettingState { name, value, stamp }], vec![SettingChange { stamp, ..entry }]))
     }
 
     /// Returns the history, and its record's timestamp for a compare-and-set.

@@ -30,6 +30,7 @@ pub struct ClusterMap {
     classes: Classes,
     placement: Option<Box<MapPlacement>>,
     members: BTreeMap<NodeId, Member>,
+    hosts: BTreeMap<NodeId, String>,
     by_start: BTreeMap<Key, Arc<Route>>,
     by_shard: BTreeMap<ShardId, Arc<Route>>,
 }
@@ -78,6 +79,7 @@ impl ClusterMap {
     pub(super) fn from_wire(reply: MapReply) -> Result<ClusterMap, &'static str> {
         // The map keeps the records of nodes that have left, including the first node.
         let created_at_ms = reply.nodes.iter().map(|node| node.joined_at_ms).min();
+        let hosts = reply.nodes.iter().map(|node| (NodeId(node.node), node.host.clone())).collect();
         let members = reply.nodes.into_iter().filter(|node| node.state != NodeState::Left.name());
         let members = members.map(|node| {
             let (address, draining) = (Address(node.quic), node.state == NodeState::Draining.name());
@@ -93,6 +95,7 @@ impl ClusterMap {
             placement: reply.placement,
             classes: Classes::from_wire(reply.classes.as_ref()),
             members: members.collect(),
+            hosts,
             ..ClusterMap::default()
         };
         for record in reply.shards {
@@ -167,6 +170,12 @@ impl ClusterMap {
     /// Returns all members, ordered by node ID.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         self.members.iter().map(|(node, member)| (*node, member))
+    }
+
+    /// Returns the host name of a member, which is empty if it is unknown.
+    #[doc(hidden)]
+    pub fn host(&self, node: NodeId) -> &str {
+        self.hosts.get(&node).map_or("", String::as_str)
     }
 
     /// Returns the member with this ID.

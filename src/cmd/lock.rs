@@ -23,6 +23,7 @@ use std::time::Duration;
 use nodenomad_client::{
     BranchOperation, Branches, Client, Expected, Lock as HeldLock, LockGrant, LockOptions,
 };
+use nodenomad_machine::process::host_name;
 use nodenomad_model::requests::lock::{LockKeys, PREFIX, TTL_MAX};
 use nodenomad_view::escape;
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process, kill_process_group};
@@ -199,7 +200,7 @@ impl Lock {
     ) -> Result<HeldLock, Failure> {
         let name = self.name.as_encoded_bytes();
         let what = || format!("cannot lock {}", escape::short(key, 60));
-        let description = format!("{}, process {}", hostname(), std::process::id());
+        let description = format!("{}, process {}", host_name(), std::process::id());
         let options = LockOptions::default().ttl(self.ttl).description(description);
         // The first attempt reports an unavailable cluster. Once waiting has begun, a transient error does not end it.
         if let Some(held) =
@@ -328,11 +329,6 @@ impl Drop for RunningCommand {
             let _ = kill_process_group(self.process, Signal::KILL);
         }
     }
-}
-
-/// Returns this machine's host name.
-fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 fn os_string(bytes: &[u8]) -> OsString {

@@ -137,6 +137,7 @@ pub fn to_wire(client: &Client, map: &ClusterMap) -> MapReply {
         node: node.0,
         quic: member.address.0.clone(),
         http: member.http.clone(),
+        host: map.host(node).to_owned(),
         zone: member.zone.clone(),
         weight: member.weight,
         state: if member.draining { NodeState::Draining } else { NodeState::Member }.name().to_owned(),

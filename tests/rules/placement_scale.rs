@@ -64,6 +64,7 @@ fn large_cluster_is_planned_within_a_second() {
             id: NodeId(id),
             quic,
             http,
+            host: String::new(),
             zone,
             weight: 100,
             joined_at_ms: 0,

@@ -7,6 +7,7 @@ pub mod node_context;
 pub mod global;
 mod endpoint_hint;
 pub mod session;
+pub mod node_arg;
 pub mod gateways;
 pub mod poll;
 pub mod local_node;

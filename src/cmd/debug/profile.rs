@@ -7,11 +7,11 @@ use serde::Serialize;
 
 use super::flame_graph;
 use crate::cluster::global::Global;
+use crate::cluster::node_arg::NodeArg;
 use crate::cluster::session;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
-use nodenomad_model::id::NodeId;
 use nodenomad_node::serve::PROFILE_MAX;
 
 /// Profile a running node's CPU use and write a flame graph
@@ -20,8 +20,8 @@ use nodenomad_node::serve::PROFILE_MAX;
 /// `operate`. A node takes one profile at a time; exits with code 5 if another is in progress.
 #[derive(Debug, clap::Args)]
 pub struct Profile {
-    /// Node ID, as shown by `node ls`
-    node: NodeId,
+    /// Node ID, name or address, as shown by `node ls`
+    node: NodeArg,
 
     /// How long to sample
     #[arg(long, value_name = "N", default_value_t = 10,
@@ -50,6 +50,7 @@ impl Profile {
     pub async fn run(self, global: &Global) -> CommandResult {
         let Profile { node, seconds, file, folded } = self;
         let (ui, client) = (global.ui(), session::connect(global).await?);
+        let node = node.id(&client).await?;
         let profile = client.profile(node, Duration::from_secs(seconds)).await;
         let profile = profile.or_fail(|| format!("cannot profile {node}"))?;
         let (samples, dropped) = (flame_graph::samples(&profile), profile.dropped);

@@ -10,6 +10,7 @@ use nodenomad_view::escape::{self, JsonKey};
 use serde::Serialize;
 
 use crate::cluster::global::Global;
+use crate::cluster::node_arg::NodeArg;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
@@ -26,7 +27,7 @@ const KEY_COLUMNS: usize = 32;
 #[derive(Debug, clap::Args)]
 pub struct Slow {
     /// Show only the requests that this node received [default: all nodes]
-    node: Option<NodeId>,
+    node: Option<NodeArg>,
 
     /// Number of requests to show; the newest are chosen
     #[arg(short = 'n', long, value_name = "N", default_value_t = RECORDS_MAX as u32,
@@ -72,7 +73,8 @@ struct StageView {
 impl Slow {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (ui, client) = (global.ui(), &session::connect(global).await?);
-        let selection = Selection { node: self.node, limit: self.lines, trace_id: self.trace_id };
+        let node = NodeArg::optional(self.node, client).await?;
+        let selection = Selection { node, limit: self.lines, trace_id: self.trace_id };
         let records = ui.warned(slow_requests::list(client, selection).await?);
         let views: Vec<RequestView> = records.into_iter().map(view).collect();
         let header = ["TIME", "NODE", "OPERATION", "SHARD", "CALLER", "KEY", "RESULT", ">MS", "STAGES (MS)"];

@@ -1,5 +1,6 @@
 //! `nomad node can-stop`: prints whether nodes can stop, and otherwise which shards need them.
 
+use crate::cluster::node_arg::NodeArg;
 use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
@@ -8,14 +9,13 @@ use crate::output::ui::Ui;
 use nodenomad_admin::Outcome;
 use nodenomad_admin::can_stop::{Verdict, check};
 use nodenomad_client::Client;
-use nodenomad_model::id::NodeId;
 use nodenomad_view::can_stop::{REPEAT_INTERVAL, causes};
 
 #[derive(Debug, clap::Args)]
 pub struct CanStop {
-    /// IDs of the nodes that would stop together, as shown by `node ls`
+    /// IDs, names or addresses of the nodes that would stop together, as shown by `node ls`
     #[arg(required = true, value_name = "ID")]
-    ids: Vec<NodeId>,
+    ids: Vec<NodeArg>,
     /// Repeat the check until it passes
     #[arg(long)]
     wait: bool,
@@ -42,9 +42,10 @@ impl CanStop {
     }
 
     async fn decide(&self, ui: &Ui, client: &Client) -> Result<Outcome<Verdict>, Failure> {
+        let ids = NodeArg::ids(&self.ids, client).await?;
         let mut noted = String::new();
         loop {
-            let outcome = check(client, &self.ids).await?;
+            let outcome = check(client, &ids).await?;
             if outcome.result.can_stop || !self.wait {
                 return Ok(outcome);
             }

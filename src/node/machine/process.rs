@@ -51,6 +51,11 @@ pub fn sample_usage() -> UsageSample {
     UsageSample { cpu_ms: (cpu_seconds() * 1e3) as u64, memory_bytes: resident_pages * page_size() as u64 }
 }
 
+/// Returns this machine's host name.
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
 /// The CPU time of all threads since the process started, by mode.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CpuTimes {

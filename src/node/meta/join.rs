@@ -284,7 +284,7 @@ impl JoinHandler {
             state: "member".to_owned(),
             meta_replica,
             versions: request.versions,
-            last_action: None,
+            ..NodeRecord::default()
         }
     }
 

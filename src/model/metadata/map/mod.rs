@@ -65,6 +65,8 @@ pub struct Node {
     pub quic: String,
     /// The HTTP address, as `HOST:PORT`.
     pub http: String,
+    /// The host name that the node last reported, if any.
+    pub host: String,
     /// The failure domain, as the label of a [`Locality`]. All nodes without a zone share the unnamed zone.
     pub zone: String,
     /// The node's share of the replicas, in percent of an ordinary node's share; from 1 to [`WEIGHT_MAX`].
@@ -539,6 +541,7 @@ impl TryFrom<NodeRecord> for Node {
             id: NodeId(record.node),
             quic: record.quic,
             http: record.http,
+            host: record.host,
             zone: record.zone,
             weight: weight.min(WEIGHT_MAX),
             joined_at_ms: record.joined_at_ms,
@@ -555,6 +558,7 @@ impl From<&Node> for NodeRecord {
             node: node.id.0,
             quic: node.quic.clone(),
             http: node.http.clone(),
+            host: node.host.clone(),
             zone: node.zone.clone(),
             weight: node.weight,
             joined_at_ms: node.joined_at_ms,

@@ -105,6 +105,7 @@ fn map_follows_inserted_and_deleted_rows() {
         id: NodeId(4),
         quic: "[::1]:7300".to_owned(),
         http: "[::1]:7300".to_owned(),
+        host: "db4".to_owned(),
         zone: "east".to_owned(),
         weight: 200,
         joined_at_ms: 5,

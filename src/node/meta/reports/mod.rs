@@ -104,6 +104,7 @@ pub struct ReportSources {
 struct LocalStatus {
     sources: ReportSources,
     http: Mutex<String>,
+    host: Mutex<String>,
     findings: Mutex<findings::Findings>,
     load_meter: Mutex<load_meter::LoadMeter>,
     load: Mutex<LoadReport>,
@@ -147,6 +148,7 @@ impl NodeReports {
         let own = LocalStatus {
             sources,
             http: Mutex::default(),
+            host: Mutex::default(),
             findings: Mutex::default(),
             load_meter: Mutex::default(),
             load: Mutex::default(),
@@ -193,6 +195,11 @@ impl NodeReports {
     /// Sets this node's HTTP address, once it is known.
     pub fn set_http(&self, address: String) {
         *self.own.http.lock() = address;
+    }
+
+    /// Sets the host name of this node's machine.
+    pub fn set_host(&self, name: String) {
+        *self.own.host.lock() = name;
     }
 
     /// Reports from now on that this node's files are encrypted.
@@ -268,6 +275,7 @@ impl NodeReports {
             state: if leaving { NodeCondition::Leaving } else { NodeCondition::Up }.to_string(),
             quic: sources.quic.clone(),
             http: self.own.http.lock().clone(),
+            host: self.own.host.lock().clone(),
             free_bytes: sources.disk_space.usable_bytes(),
             reserve_bytes: sources.disk_space.reserve_bytes(),
             latency_counts: sources.requests.latency_counts(),

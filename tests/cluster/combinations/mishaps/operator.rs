@@ -111,7 +111,8 @@ impl Operator {
     async fn recover_shards(&self, arguments: &ArgMatches) -> Output {
         let shards: Vec<ShardId> =
             arguments.get_many::<ShardId>("shards").into_iter().flatten().copied().collect();
-        let lost: Vec<NodeId> = arguments.get_many::<NodeId>("lost").into_iter().flatten().copied().collect();
+        let lost = arguments.get_raw("lost").into_iter().flatten();
+        let lost: Vec<NodeId> = lost.map(|id| id.to_str().unwrap().parse().unwrap()).collect();
         let plan = recovery::plan(&self.client, &shards, &lost).await.map_err(explain)?;
         if arguments.get_flag("apply") {
             recovery::start(&self.client, &plan, arguments.get_flag("accept_missing"))

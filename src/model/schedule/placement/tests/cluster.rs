@@ -69,6 +69,7 @@ impl Cluster {
             id: NodeId(id),
             quic,
             http,
+            host: String::new(),
             zone,
             weight: 100,
             joined_at_ms: 0,

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::jobs::job::shard_record::map_repair;
-use nodenomad_model::metadata::locality::Locality;
+use nodenomad_model::metadata::locality::{Locality, is_valid_name};
 use nodenomad_model::metadata::map::WEIGHT_MAX;
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::shard::txn::range_of;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::{Membership, ShardRecord, Span};
 use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 
@@ -18,9 +19,12 @@ use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::LeaderReport;
 use crate::metadata_view::ClusterMetadata;
 
+/// Older releases drop the host name when they rewrite a node's record.
+const HOST_NAMES_SINCE: ClusterVersion = ClusterVersion(6);
+
 impl Controller {
-    /// Updates the record of every node that reports other addresses, or that was restarted with another region, zone
-    /// or weight. An option that the restart omits keeps its recorded value.
+    /// Updates the record of every node that reports other addresses or another host name, or that was restarted with
+    /// another region, zone or weight. An option that the restart omits keeps its recorded value.
     pub(crate) async fn repair_nodes(
         &self,
         cluster: &ClusterMetadata,
@@ -36,12 +40,17 @@ impl Controller {
             let weight = if status.weight == 0 { node.weight } else { status.weight.min(WEIGHT_MAX) };
             // The first reports after a restart come before the node has announced its HTTP address.
             let http = if status.http.is_empty() { &node.http } else { &status.http };
-            if node.quic == status.quic && node.http == *http && node.zone == zone && node.weight == weight {
+            let has_host = !status.host.is_empty() && is_valid_name(&status.host);
+            let takes_host = has_host && cluster.map.cluster_version() >= HOST_NAMES_SINCE;
+            let host = if takes_host { &status.host } else { &node.host };
+            let has_addresses = node.quic == status.quic && node.http == *http && node.host == *host;
+            if has_addresses && node.zone == zone && node.weight == weight {
                 continue;
             }
             let Some((mut record, stamp)) = self.metadata.node(node.id)? else { continue };
             record.quic = status.quic.clone();
             record.http = http.clone();
+            record.host = host.clone();
             record.zone = zone;
             record.weight = weight;
             self.metadata.write(&SystemKey::Node(node.id), &record, Some(stamp)).await?;

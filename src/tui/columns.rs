@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use nodenomad_view::activity::Activity;
+use nodenomad_view::clients::ClientView;
 use nodenomad_view::view_model::{NodeRow, ShardRow};
 
 /// A column.
@@ -11,7 +12,7 @@ pub struct Column {
     pub title: &'static str,
     /// Minimum width, in terminal cells.
     pub width: u16,
-    /// Whether the column takes the remaining width.
+    /// Whether the column shares the remaining width.
     pub grows: bool,
     /// Whether the column holds numbers, which are right-aligned.
     pub is_number: bool,
@@ -40,7 +41,7 @@ pub const SHARDS: &[Column] = &[
     Column::number("SIZE", 5, 4),
     Column::text("LEAD", 5, 2),
     Column::text("REPLICAS", 14, 5),
-    Column::number("OPS/S", 6, 1),
+    Column::number("LOAD", 5, 1),
     Column::number("P99", 5, 6),
     Column::text("STATE", 12, 0),
 ];
@@ -63,13 +64,13 @@ pub fn compare_shards(a: &ShardRow, b: &ShardRow, column: usize) -> Ordering {
 
 /// Columns of the node list.
 pub const NODES: &[Column] = &[
-    Column::text("ID", 5, 0),
+    Column::text("NODE", 14, 0).growing(),
     Column::text("ZONE", 6, 6).growing(),
     Column::text("STATE", 11, 0),
     Column::number("UP", 4, 7),
-    Column::text("CPU", 10, 1),
+    Column::text(" CPU", 10, 1),
     Column::number("MEMORY", 6, 3),
-    Column::text("DISK", 12, 2),
+    Column::text("DISK", 10, 2),
     Column::number("SHARDS", 6, 4),
     Column::number("LEADS", 5, 4),
     Column::number("REDIS/S", 7, 9),
@@ -108,11 +109,11 @@ pub fn compare_nodes(a: &NodeRow, b: &NodeRow, column: usize) -> Ordering {
 /// Columns of the activity list.
 pub const MIGRATIONS: &[Column] = &[
     Column::text("ID", 7, 0),
-    Column::text("ACTIVITY", 24, 1),
-    Column::text("PROGRESS OR REASON", 28, 2).growing(),
-    Column::number("RATE", 7, 4),
-    Column::number("LEFT", 4, 3),
-    Column::number("AGE", 4, 5),
+    Column::text("ACTIVITY", 40, 0).growing(),
+    Column::text("USER", 8, 3),
+    Column::number("RATE", 7, 5),
+    Column::number("LEFT", 4, 4),
+    Column::number("AGE", 4, 2),
     Column::text("STATE", 13, 0),
 ];
 
@@ -122,11 +123,45 @@ pub fn compare_migrations(a: &Activity, b: &Activity, column: usize) -> Ordering
     let left = |it: &Activity| it.progress.as_ref().and_then(|progress| progress.seconds_left);
     match column {
         1 => a.text.cmp(&b.text),
-        2 => a.reason.cmp(&b.reason),
+        2 => a.user.cmp(&b.user),
         3 => rate(a).cmp(&rate(b)),
         4 => left(a).cmp(&left(b)),
         5 => b.started_at_ms.cmp(&a.started_at_ms),
         6 => (a.severity, &a.state).cmp(&(b.severity, &b.state)),
         _ => Ordering::Equal,
+    }
+}
+
+/// Columns of the client list.
+pub const CLIENTS: &[Column] = &[
+    Column::text("USER", 10, 0),
+    Column::text("ADDRESS", 15, 5),
+    Column::text("VIA", 6, 2),
+    Column::text("WORK", 11, 0),
+    Column::number("REQ/S", 6, 1),
+    Column::number("B/S", 5, 7),
+    Column::number("P99", 5, 3),
+    Column::number("OPEN", 5, 8),
+    Column::number("WATCHES", 8, 9),
+    Column::text("LIMIT", 9, 6),
+    Column::text("PREFIX", 8, 4).growing(),
+];
+/// The index of `WORK` in [`CLIENTS`].
+pub const CLIENT_WORK: usize = 3;
+
+/// Compares two clients by the column with this index.
+pub fn compare_clients(a: &ClientView, b: &ClientView, column: usize) -> Ordering {
+    match column {
+        0 => a.user.cmp(&b.user),
+        1 => a.address.cmp(&b.address),
+        2 => a.protocol.cmp(&b.protocol),
+        CLIENT_WORK => a.work.total_cmp(&b.work),
+        4 => a.requests_per_s.total_cmp(&b.requests_per_s),
+        5 => a.bytes_per_s.total_cmp(&b.bytes_per_s),
+        6 => a.p99_us.cmp(&b.p99_us),
+        7 => a.in_progress.cmp(&b.in_progress),
+        8 => a.watches.cmp(&b.watches),
+        9 => a.limit_per_s.cmp(&b.limit_per_s),
+        _ => a.prefix.cmp(&b.prefix),
     }
 }

@@ -124,14 +124,15 @@ impl Dialog {
         if let Step::Confirming(operation) = &self.step { Some(&operation.question) } else { None }
     }
 
-    pub fn draw(&self, buffer: &mut Buffer, area: Rect) {
+    pub fn draw(&self, cluster: &str, buffer: &mut Buffer, area: Rect) {
+        let confirming = format!("Nothing changes on {cluster} until you press y.");
         let (title, status) = match &self.step {
             Step::Choosing(targets, selected) => return targets.draw(*selected, buffer, area),
             Step::Planning(_) => ("Plan", "Waiting for the cluster's plan."),
-            Step::Confirming(_) => ("Confirm", "Nothing changes until you press y."),
+            Step::Confirming(_) => ("Confirm", confirming.as_str()),
             Step::Failed => ("Not possible", "Nothing was changed."),
         };
-        let last = self.transcript.draw(title, buffer, area);
+        let last = self.transcript.draw(&format!("{title} on {cluster}"), buffer, area);
         LineWriter::new(buffer, last).line(Span::styled(status, MUTED));
     }
 

@@ -3,24 +3,23 @@
 //! Every terminal size gets some output, and the smallest gets a single word. Rendering is pure: the same
 //! state and size always produce the same frame.
 
-use std::time::Duration;
-
-use nodenomad_model::wording::counted;
+use nodenomad_view::escape;
 use nodenomad_view::view_model::ViewModel;
-use nodenomad_view::{escape, humanize};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Flex, Layout, Rect};
-use ratatui::style::Style;
+use ratatui::style::{Color, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Clear, Widget};
 
 use super::app::{App, Freshness};
 use super::component::Hint;
 use super::dialog::Dialog;
+use super::header::{self, Outage};
 use super::keys::{self, Binding, Change, KeyAction};
 use super::screen;
 use super::tabs::{ClickableAreas, Screen};
 use super::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle, TerminalCapabilities};
+use super::timeline;
 use super::widgets::{LineWriter, dock, key_line, pane};
 
 /// A terminal smaller than `COMPACT_MIN_SIZE` shows one word. One smaller than `FULL_MIN_SIZE` shows a few
@@ -28,24 +27,27 @@ use super::widgets::{LineWriter, dock, key_line, pane};
 const COMPACT_MIN_SIZE: (u16, u16) = (20, 3);
 const FULL_MIN_SIZE: (u16, u16) = (50, 10);
 /// Minimum terminal width for the names of all tabs.
-const FULL_TABS_WIDTH: u16 = 77;
-/// Minimum terminal width for two spaces between tabs.
-const PADDED_TABS_WIDTH: u16 = 85;
+const FULL_TABS_WIDTH: u16 = 76;
+/// Minimum terminal width for spaces around each tab's number and name.
+const PADDED_TABS_WIDTH: u16 = 96;
 const NOTE_LINES_MAX: usize = 6;
 
 /// The areas of a frame.
 struct FrameLayout {
     head: Rect,
     tabs: Rect,
+    /// The next step in an outage.
+    alarm: Rect,
     body: Rect,
     bottom: Rect,
 }
 
 impl FrameLayout {
-    fn new(area: Rect) -> FrameLayout {
-        let lines = [Constraint::Length(1), Constraint::Length(1), Constraint::Min(0), Constraint::Length(1)];
-        let [head, tabs, body, bottom] = Layout::vertical(lines).areas(area);
-        FrameLayout { head, tabs, body, bottom }
+    fn new(app: &App, area: Rect) -> FrameLayout {
+        let (line, alarm) = (Constraint::Length(1), Constraint::Length(Outage::of(app).is_some().into()));
+        let [head, alarm, tabs, body, bottom] =
+            Layout::vertical([line, alarm, line, Constraint::Min(0), line]).areas(area);
+        FrameLayout { head, tabs, alarm, body, bottom }
     }
 }
 
@@ -62,7 +64,7 @@ pub fn draw(app: &App, buffer: &mut Buffer) {
     let model = app.view_model();
     if is_smaller(area, FULL_MIN_SIZE) {
         if let Some(question) = app.dialog.as_ref().and_then(Dialog::question) {
-            return LineWriter::new(buffer, area).text(&format!("y/n: {question}"), 0);
+            return LineWriter::new(buffer, area).text(&format!("y/n on {}: {question}", cluster(app)), 0);
         }
         if app.dialog.is_some() || app.command_line.is_open {
             return overlay(app, buffer, area);
@@ -74,7 +76,7 @@ pub fn draw(app: &App, buffer: &mut Buffer) {
     }
     if is_smaller(area, FULL_MIN_SIZE) {
         let mut writer = LineWriter::new(buffer, area);
-        writer.line(header(app, area.width));
+        writer.line(header::line(app, area.width));
         let rest = writer.rest();
         if app.screen == Screen::Keys {
             app.key_tree.draw(buffer, rest);
@@ -83,17 +85,27 @@ pub fn draw(app: &App, buffer: &mut Buffer) {
         }
         return;
     }
-    let frame = FrameLayout::new(area);
-    LineWriter::new(buffer, frame.head).line(header(app, area.width));
+    let frame = FrameLayout::new(app, area);
+    LineWriter::new(buffer, frame.head).line(header::line(app, area.width));
     for (tab, screen) in tabs(app, frame.tabs) {
         LineWriter::new(buffer, tab).line(tab_label(app, screen, area.width));
     }
     body(app, buffer, frame.body);
+    if let Some(outage) = Outage::of(app) {
+        LineWriter::new(buffer, frame.alarm).line(outage.next_step(area.width));
+        for border in buffer.content.iter_mut().filter(|cell| "─│╭╮╰╯".contains(cell.symbol())) {
+            border.set_fg(Color::Red);
+        }
+    }
     overlay(app, buffer, frame.body);
     LineWriter::new(buffer, frame.bottom).line(bottom(app, area.width));
     if app.shows_help {
         help(app, buffer, area);
     }
+}
+
+fn cluster(app: &App) -> String {
+    escape::cell(app.options.name.as_bytes())
 }
 
 fn body(app: &App, buffer: &mut Buffer, area: Rect) {
@@ -107,7 +119,7 @@ fn body(app: &App, buffer: &mut Buffer, area: Rect) {
 /// Draws the dialog, the `:` prompt or a message over the bottom of the screen.
 fn overlay(app: &App, buffer: &mut Buffer, area: Rect) {
     let (text, style) = match (&app.dialog, app.note(), &app.poll_error) {
-        (Some(dialog), ..) => return dialog.draw(buffer, area),
+        (Some(dialog), ..) => return dialog.draw(&cluster(app), buffer, area),
         _ if app.command_line.is_open => return app.command_line.draw(buffer, area),
         (_, Some(note), _) => (note, SELECTED),
         // The key tree shows its own errors there, its prompt, and the keys for an unsaved edit.
@@ -133,7 +145,7 @@ pub fn clickable_areas(app: &App) -> ClickableAreas {
     if is_smaller(app.size, FULL_MIN_SIZE) {
         return ClickableAreas::default();
     }
-    let frame = FrameLayout::new(app.size);
+    let frame = FrameLayout::new(app, app.size);
     ClickableAreas { tabs: tabs(app, frame.tabs), list: screen::list(app, frame.body) }
 }
 
@@ -148,38 +160,16 @@ fn health_word(app: &App, model: Option<&ViewModel>) -> (&'static str, Style) {
     }
 }
 
-fn header(app: &App, width: u16) -> Line<'static> {
-    let seconds = |age: Duration| humanize::short_duration(age.as_millis() as u64);
-    let (freshness, style) = match app.age() {
-        Freshness::Waiting => ("connecting".to_owned(), MUTED),
-        Freshness::Forbidden => ("keys and commands only".to_owned(), MUTED),
-        Freshness::Live => ("live".to_owned(), Severity::Good.style()),
-        Freshness::Frozen => (" frozen: space resumes ".to_owned(), SELECTED),
-        Freshness::Stale(age) => (format!(" {} old ", seconds(age)), Severity::Bad.style().patch(SELECTED)),
-    };
-    let mut left = format!("nomad top  {}", app.options.name);
-    if let Some(model) = app.view_model() {
-        let health = &model.health;
-        left += &format!("  {} of {} up", health.nodes_up, counted(health.nodes, "node", "nodes"));
-        left += &format!("  {}", counted(health.shards, "shard", "shards"));
-        left += &format!("  {}", counted(model.replicas, "replica", "replicas"));
-    }
-    let available = usize::from(width).saturating_sub(freshness.chars().count() + 1);
-    let left: String = left.chars().take(available).collect();
-    let gap = " ".repeat(available - left.chars().count() + 1);
-    Line::from(vec![Span::styled(left, STRONG), Span::raw(gap), Span::styled(freshness, style)])
-}
-
 fn tab_label(app: &App, screen: Screen, width: u16) -> Line<'static> {
-    let number = Screen::ALL.iter().position(|other| *other == screen).map_or(0, |at| at + 1);
-    let style = if screen == app.screen { SELECTED } else { Style::new() };
-    let padding = if width >= PADDED_TABS_WIDTH || screen == app.screen { " " } else { "" };
-    let is_named = width >= FULL_TABS_WIDTH || screen == app.screen;
-    let name = if is_named { format!("{} ", screen.name()) } else { " ".to_owned() };
+    let is_current = screen == app.screen;
+    let (number, style) =
+        if is_current { (SELECTED, SELECTED) } else { (Severity::Busy.style(), Style::new()) };
+    let (padding, gap) = if width >= PADDED_TABS_WIDTH { (" ", "") } else { ("", " ") };
+    let name = if width >= FULL_TABS_WIDTH || is_current { screen.name() } else { "" };
     Line::from(vec![
-        Span::styled(format!("{padding}{number} "), style.patch(STRONG)),
-        Span::styled(name, style),
-        Span::raw(if width < PADDED_TABS_WIDTH { padding } else { "" }),
+        Span::styled(format!("{padding}{}{padding}", screen.key()), number.patch(STRONG)),
+        Span::styled(format!("{name}{padding}"), style),
+        Span::raw(gap),
     ])
 }
 
@@ -194,13 +184,15 @@ fn tabs(app: &App, area: Rect) -> Vec<(Rect, Screen)> {
     Screen::ALL.iter().map(tab_area).collect()
 }
 
-/// The hints of the chosen bindings. The key tree's own hints follow those of `?` and `:`.
+/// The hints of the chosen bindings. A screen's own hints follow those of `?` and `:`.
 fn hints(app: &App, is_chosen: impl Fn(&Binding) -> bool) -> Vec<Hint> {
     let mut hints = Vec::new();
     for binding in keys::ALL.iter().filter(|binding| is_chosen(binding)) {
         hints.push(binding.hint);
-        if binding.action == KeyAction::Command && app.screen == Screen::Keys {
-            hints.extend_from_slice(app.key_tree.hints());
+        match (binding.action, app.screen) {
+            (KeyAction::Command, Screen::Keys) => hints.extend_from_slice(app.key_tree.hints()),
+            (KeyAction::Command, Screen::Charts) => hints.extend_from_slice(timeline::HINTS),
+            _ => {}
         }
     }
     hints.dedup();
@@ -225,6 +217,9 @@ fn bottom(app: &App, width: u16) -> Line<'static> {
         KeyAction::AddNode => matches!(app.screen, Screen::Overview | Screen::Nodes | Screen::Grid),
         KeyAction::Operate(Change::Drain) => is_up || !app.is_local,
         KeyAction::Operate(Change::Kill) => is_up,
+        KeyAction::Operate(Change::LiftLimit) => {
+            app.selected_client().is_some_and(|it| it.limit_per_s.is_some())
+        }
         KeyAction::Operate(Change::Restart) => app.is_local && !is_up,
         _ => true,
     };
@@ -301,7 +296,7 @@ fn popup(buffer: &mut Buffer, area: Rect, width: u16, height: u16, title: &str) 
 /// The height of the screen in [`as_text`], without the header.
 pub fn text_height(app: &App) -> u16 {
     let nodes = app.view_model().map_or(0, |model| model.nodes.len());
-    19 + app.rows().max(nodes).min(50) as u16
+    24 + app.rows().max(nodes).min(50) as u16
 }
 
 /// Renders the current screen as plain text, for bug reports and pipes.
@@ -309,7 +304,7 @@ pub fn as_text(app: &App, width: u16, capabilities: TerminalCapabilities) -> Str
     let height = text_height(app) + 1;
     let area = Rect::new(0, 0, width, height);
     let mut buffer = Buffer::empty(area);
-    LineWriter::new(&mut buffer, area).line(header(app, width));
+    LineWriter::new(&mut buffer, area).line(header::line(app, width));
     body(app, &mut buffer, Rect { y: 1, height: height - 1, ..area });
     capabilities.apply(&mut buffer);
     lines(&buffer)

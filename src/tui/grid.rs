@@ -1,12 +1,12 @@
 //! A table widget with sorting, selection and mouse support, which drops columns that do not fit.
 //!
-//! The most important columns are kept, and one column takes the remaining width. The caller supplies the
+//! The most important columns are kept, and some columns share the remaining width. The caller supplies the
 //! content of the rows.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::Color;
-use ratatui::text::Span;
+use ratatui::text::{Line, Span};
 
 use super::columns::Column;
 use super::list::{Sorting, first_visible_row};
@@ -26,8 +26,8 @@ fn fit(columns: &[Column], width: u16) -> Vec<(usize, u16)> {
         kept.retain(|at| *at != last);
     }
     let spare = width.saturating_sub(needs(&kept));
-    let grows = kept.iter().copied().find(|at| columns[*at].grows);
-    kept.iter().map(|at| (*at, columns[*at].width + if grows == Some(*at) { spare } else { 0 })).collect()
+    let extra = spare / kept.iter().filter(|at| columns[**at].grows).count().max(1) as u16;
+    kept.iter().map(|at| (*at, columns[*at].width + if columns[*at].grows { extra } else { 0 })).collect()
 }
 
 /// The column at screen position `x` of a table that is drawn in `area`.
@@ -42,15 +42,20 @@ pub fn column_at(columns: &[Column], area: Rect, x: u16) -> Option<usize> {
     None
 }
 
+/// A table whose first column has no title has no header.
+pub fn header_lines(columns: &[Column]) -> u16 {
+    columns.first().is_some_and(|first| !first.title.is_empty()).into()
+}
+
 /// Draws the column headers and as many of the `count` rows as fit, including the selected row.
-pub fn draw(
+pub fn draw<Cell: Into<Line<'static>>>(
     buffer: &mut Buffer,
     area: Rect,
     columns: &[Column],
     sorting: Sorting,
     selected: Option<usize>,
     count: usize,
-    row: impl Fn(usize) -> Vec<Span<'static>>,
+    row: impl Fn(usize) -> Vec<Cell>,
 ) {
     let area = area.intersection(buffer.area);
     if area.is_empty() {
@@ -64,13 +69,15 @@ pub fn draw(
         let title =
             if is_sorted { format!("{}{sign}", columns[*at].title) } else { columns[*at].title.to_owned() };
         let style = if is_sorted { STRONG } else { MUTED };
-        cell(buffer, area, (x, area.y), *width, columns[*at].is_number, &Span::styled(title, style));
+        cell(buffer, area, (x, area.y), *width, columns[*at].is_number, &Span::styled(title, style).into());
         x += width + GAP;
     }
-    let height = usize::from(area.height - 1);
+    let header = header_lines(columns);
+    let height = usize::from(area.height - header);
     let first = first_visible_row(selected.unwrap_or(0), count, height);
     for (line, at) in (first..count.min(first + height)).enumerate() {
-        let (y, cells) = (area.y + 1 + line as u16, row(at));
+        let y = area.y + header + line as u16;
+        let cells: Vec<Line<'static>> = row(at).into_iter().map(Into::into).collect();
         debug_assert_eq!(cells.len(), columns.len(), "a row has a cell for each column");
         let mut x = area.x;
         for (column, width) in &fitted {
@@ -81,7 +88,7 @@ pub fn draw(
             for position in (Rect { y, height: 1, ..area }).intersection(buffer.area).positions() {
                 // In reverse video, the filled part of a bar would look empty.
                 if !buffer[position].symbol().starts_with(|symbol| ('▀'..='▟').contains(&symbol)) {
-                    buffer[position].set_style(SELECTED);
+                    buffer[position].set_style(SELECTED).set_fg(Color::Reset);
                 } else if buffer[position].fg == Color::Reset {
                     buffer[position].set_fg(Color::Cyan);
                 }
@@ -91,19 +98,16 @@ pub fn draw(
 }
 
 /// Writes one cell, right-aligned if requested, and truncated with an ellipsis if necessary.
-fn cell(buffer: &mut Buffer, area: Rect, (x, y): (u16, u16), width: u16, to_right: bool, span: &Span<'_>) {
+fn cell(buffer: &mut Buffer, area: Rect, (x, y): (u16, u16), width: u16, to_right: bool, line: &Line<'_>) {
     let width = width.min(area.right().saturating_sub(x));
-    let long = span.width();
-    if width == 0 {
-        return;
+    let long = line.width();
+    let padding = if to_right { usize::from(width).saturating_sub(long) as u16 } else { 0 };
+    if long <= usize::from(width) {
+        buffer.set_line(x + padding, y, line, width - padding);
+    } else if width > 0 {
+        let (end, _) = buffer.set_line(x, y, line, width - 1);
+        buffer[(end, y)].set_char('…');
     }
-    if long > usize::from(width) {
-        let cut: String = span.content.chars().take(usize::from(width) - 1).collect();
-        buffer.set_stringn(x, y, cut + "…", usize::from(width), span.style);
-        return;
-    }
-    let begin = if to_right { x + width - long as u16 } else { x };
-    buffer.set_stringn(begin, y, &span.content, usize::from(width), span.style);
 }
 
 #[cfg(test)]

@@ -24,6 +24,8 @@ pub enum KeyAction {
     Filter,
     Sort,
     Reverse,
+    /// Sizes the ring's arcs by data or by load.
+    RingMeasure,
     Zoom(isize),
     Freeze,
     Enlarge,
@@ -46,6 +48,9 @@ pub enum Change {
     Kill,
     Restart,
     Activity(Control),
+    Limit,
+    LiftLimit,
+    Disconnect,
 }
 
 /// The screens on which a key binding applies.
@@ -67,6 +72,8 @@ pub enum KeyScope {
     /// Screens with a selected node.
     Nodes,
     Activity,
+    Clients,
+    Ring,
 }
 
 /// A key binding.
@@ -95,7 +102,7 @@ pub const ALL: &[Binding] = {
     use KeyAction::*;
     use KeyCode::*;
     use KeyScope::*;
-    let screens = Hint::new("tab", "", "next screen (shift-tab: previous; 1 to 9: by number)");
+    let screens = Hint::new("tab", "", "next screen (shift-tab: previous; 0 to 9: by number)");
     let rows = Hint::new("↑ ↓", "", "previous or next row (k j)");
     let columns = Hint::new("← →", "", "previous or next node in the grid, or shard on the ring (h l)");
     let pages = Hint::new("pgup pgdn", "", "ten rows up or down (ctrl-u ctrl-d)");
@@ -104,25 +111,26 @@ pub const ALL: &[Binding] = {
     let zoom = Hint::new("+ -", "zoom", "show a shorter or longer time window");
     &[
         key(&[(Char('?'), NONE), (F(1), NONE)], Help, Anywhere, Hint::new("?", "help", "show this help")),
-        key(&[(Char('1'), NONE)], Show(Screen::Overview), Anywhere, Hint::new("1", "", "health and load")),
+        key(&[(Char('1'), NONE)], Show(Screen::Overview), Anywhere, Hint::new("1", "", "findings and load")),
         key(
             &[(Char('2'), NONE)],
             Show(Screen::Ring),
             Anywhere,
-            Hint::new("2", "", "hash ring and key space"),
+            Hint::new("2", "", "the key space as a ring"),
         ),
         key(&[(Char('3'), NONE)], Show(Screen::Shards), Anywhere, Hint::new("3", "", "shards")),
         key(
             &[(Char('4'), NONE)],
             Show(Screen::Migrations),
             Anywhere,
-            Hint::new("4", "", "moves, jobs, alerts"),
+            Hint::new("4", "", "moves, jobs and events"),
         ),
         key(&[(Char('5'), NONE)], Show(Screen::Nodes), Anywhere, Hint::new("5", "", "nodes and their links")),
         key(&[(Char('6'), NONE)], Show(Screen::Charts), Anywhere, Hint::new("6", "", "rates and latencies")),
         key(&[(Char('7'), NONE)], Show(Screen::Grid), Anywhere, Hint::new("7", "", "nodes by shards")),
         key(&[(Char('8'), NONE)], Show(Screen::Heat), Anywhere, Hint::new("8", "", "load by key over time")),
         key(&[(Char('9'), NONE)], Show(Screen::Keys), Anywhere, Hint::new("9", "", "keys and values")),
+        key(&[(Char('0'), NONE)], Show(Screen::Clients), Anywhere, Hint::new("0", "", "who causes the load")),
         key(
             &[(Char(':'), NONE)],
             Command,
@@ -175,6 +183,24 @@ pub const ALL: &[Binding] = {
             Activity,
             Hint::new("u", "undo", "undo the migration or job"),
         ),
+        key(
+            &[(Char('L'), NONE)],
+            Operate(Change::Limit),
+            Clients,
+            Hint::new("L", "limit", "limit the user's request rate"),
+        ),
+        key(
+            &[(Char('u'), NONE)],
+            Operate(Change::LiftLimit),
+            Clients,
+            Hint::new("u", "unlimit", "lift the user's limit"),
+        ),
+        key(
+            &[(Char('x'), NONE)],
+            Operate(Change::Disconnect),
+            Clients,
+            Hint::new("x", "disconnect", "disconnect the client"),
+        ),
         key(&[(Tab, NONE)], NextScreen, Anywhere, screens),
         key(&[(BackTab, NONE)], PreviousScreen, Anywhere, screens),
         key(&[(Down, NONE), (Char('j'), NONE)], Move(1), Rows, rows),
@@ -188,6 +214,12 @@ pub const ALL: &[Binding] = {
         key(&[(Char('/'), NONE)], Filter, Lists, Hint::new("/", "filter", "filter rows by text")),
         key(&[(Char('s'), NONE)], Sort, Tables, sort),
         key(&[(Char('S'), NONE)], Reverse, Tables, sort),
+        key(
+            &[(Char('s'), NONE)],
+            RingMeasure,
+            Ring,
+            Hint::new("s", "size", "size the arcs by data or by load"),
+        ),
         key(&[(Char('+'), NONE), (Char('='), NONE)], Zoom(-1), Charts, zoom),
         key(&[(Char('-'), NONE)], Zoom(1), Charts, zoom),
         key(&[(Enter, NONE)], Open, Rows, Hint::new("enter", "open", "show details of the selection")),
@@ -219,12 +251,14 @@ impl Binding {
             KeyScope::Cluster if self.action == KeyAction::Enlarge => screen.panes() > 0,
             KeyScope::Cluster => screen != Keys,
             KeyScope::Rows => !matches!(screen, Overview | Charts | Keys),
-            KeyScope::Lists => matches!(screen, Ring | Shards | Migrations | Nodes | Grid),
-            KeyScope::Tables => matches!(screen, Ring | Shards | Migrations | Nodes),
-            KeyScope::Charts => matches!(screen, Overview | Charts | Heat),
+            KeyScope::Lists => matches!(screen, Shards | Migrations | Nodes | Grid | Clients),
+            KeyScope::Tables => matches!(screen, Shards | Migrations | Nodes | Clients),
+            KeyScope::Charts => matches!(screen, Overview | Charts | Heat | Clients),
             KeyScope::Shards => matches!(screen, Ring | Shards | Grid | Heat),
             KeyScope::Nodes => matches!(screen, Nodes | Grid),
             KeyScope::Activity => screen == Migrations,
+            KeyScope::Clients => screen == Clients,
+            KeyScope::Ring => screen == Ring,
         }
     }
 }

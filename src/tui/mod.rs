@@ -17,7 +17,7 @@
 //! - [`app`] holds the monitor's state. An event changes the state and can request an effect. [`keys`] is the
 //!   single table of key bindings, which drives key handling, the bottom line and the `?` help.
 //! - [`draw`] renders a frame into a buffer. [`screen`] has one file for each screen, except for
-//!   [`heat_map`] and [`key_tree`], which have their own state.
+//!   [`heat_map`] and [`key_tree`], which have their own state. [`timeline`] holds the events and the stored history.
 //! - The [`command_line`] and the [`dialog`] of an operating key request commands, which [`tasks`] runs through
 //!   the [`host`].
 //! - [`terminal`] is the only module that accesses the terminal. It restores the terminal on exit, even after
@@ -29,6 +29,8 @@
 //!   guarded by
 //!   `tests::random_events_and_sizes_never_panic`.
 //! - Stale data is never shown as current: guarded by `tests::live_frozen_and_stale_look_different`.
+//! - An outage is red on every screen, and unknown figures are never shown as zero: guarded by
+//!   `tests::incidents::a_lost_quorum_is_red_and_names_the_next_step`.
 //! - Every displayed key has an action, and every action is displayed: guarded by
 //!   `keys::tests::no_key_has_two_actions_on_one_screen`, `tests::every_key_is_explained`.
 //! - The monitor changes nothing unless it was started with `--allow-changes`, and an operating key then asks
@@ -56,12 +58,14 @@ pub mod keys;
 pub mod heat_map;
 mod slot;
 pub mod key_tree;
+pub mod timeline;
 pub mod transcript;
 pub mod line_editor;
 pub mod command_line;
 pub mod dialog;
 pub mod operations;
 pub mod app;
+mod header;
 pub mod screen;
 pub mod draw;
 pub mod poller;

@@ -1,8 +1,10 @@
 //! The commands behind the operating keys, and the targets that they offer.
 
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::metadata::access::check_name;
 use nodenomad_model::reports::state::NodeCondition;
 use nodenomad_model::wording::counted;
+use nodenomad_view::clients::ClientView;
 use nodenomad_view::escape;
 use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};
 
@@ -26,6 +28,41 @@ pub fn split(shard: ShardId) -> Operation {
 pub fn drain(node: NodeId) -> Operation {
     let question = format!("Move all replicas off {node}?");
     Operation { migrates: true, ..with_dry_run(question, format!("nomad node drain {node}")) }
+}
+
+/// The client's user as an argument of a command, or why it cannot be one.
+fn user_argument(client: &ClientView) -> Result<&str, String> {
+    match check_name(&client.user) {
+        Ok(()) => Ok(&client.user),
+        Err(_) => Err(format!("{} has no user account; see nomad clients --help.", client.label())),
+    }
+}
+
+/// Limits the user to a tenth of the client's rate, or of the current limit. The limit expires, so that a mistake or a
+/// forgotten limit corrects itself.
+pub fn limit(client: &ClientView) -> Result<Operation, String> {
+    let user = user_argument(client)?;
+    let rate = (client.limit_per_s.unwrap_or(u32::MAX).min(client.requests_per_s as u32) / 10).max(1);
+    let question = format!(
+        "Limit all clients of {user} to {} per second and node, for 10 minutes?",
+        counted(rate, "request", "requests")
+    );
+    Ok(simple(question, Effect::Execute(format!("nomad clients limit {user} {rate} --for 10m"))))
+}
+
+pub fn lift_limit(client: &ClientView) -> Result<Operation, String> {
+    let user = user_argument(client)?;
+    Ok(simple(
+        format!("Lift the limit of {user}?"),
+        Effect::Execute(format!("nomad clients limit {user} none")),
+    ))
+}
+
+pub fn disconnect(client: &ClientView) -> Result<Operation, String> {
+    let user = if client.user.is_empty() { "''" } else { user_argument(client)? };
+    let ClientView { address, protocol, .. } = client;
+    let command = format!("nomad clients disconnect {user} --address {address} --protocol {protocol}");
+    Ok(simple(format!("Disconnect {}? It can connect again.", client.label()), Effect::Execute(command)))
 }
 
 /// Offers the nodes that have no voter of the shard, or says why there is none. The source is the `selected` node

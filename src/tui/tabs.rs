@@ -15,6 +15,7 @@ pub enum Screen {
     Grid,
     Heat,
     Keys,
+    Clients,
 }
 
 /// The clickable areas of a frame.
@@ -26,7 +27,7 @@ pub struct ClickableAreas {
 }
 
 impl Screen {
-    pub const ALL: [Screen; 9] = [
+    pub const ALL: [Screen; 10] = [
         Screen::Overview,
         Screen::Ring,
         Screen::Shards,
@@ -36,6 +37,7 @@ impl Screen {
         Screen::Grid,
         Screen::Heat,
         Screen::Keys,
+        Screen::Clients,
     ];
 
     pub fn name(self) -> &'static str {
@@ -49,14 +51,19 @@ impl Screen {
             Screen::Grid => "Grid",
             Screen::Heat => "Heat",
             Screen::Keys => "Keys",
+            Screen::Clients => "Clients",
         }
+    }
+
+    /// The digit that opens the screen.
+    pub fn key(self) -> usize {
+        (self as usize + 1) % 10
     }
 
     /// The number of panes that can be enlarged.
     pub fn panes(self) -> usize {
         match self {
-            Screen::Overview => 5,
-            Screen::Charts => 3,
+            Screen::Overview | Screen::Charts => 3,
             Screen::Grid => 1,
             Screen::Heat | Screen::Keys => 0,
             _ => 2,
@@ -65,7 +72,6 @@ impl Screen {
 
     /// The screen `by` positions after this one, wrapping around.
     pub fn offset(self, by: usize) -> Screen {
-        let at = Screen::ALL.iter().position(|other| *other == self).expect("`ALL` lists every screen");
-        Screen::ALL[(at + by) % Screen::ALL.len()]
+        Screen::ALL[(self as usize + by) % Screen::ALL.len()]
     }
 }

@@ -1,11 +1,12 @@
-//! Small widgets: a titled pane, a line writer, progress bars and sparklines.
+//! Small widgets: a titled pane, a line writer, progress bars, meters and sparklines.
 //!
 //! No widget draws outside its area, however small the area is.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
+use ratatui::style::{Color, Style};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Block, Borders, Clear, Widget};
+use ratatui::widgets::{Block, BorderType, Clear, Widget};
 
 use super::theme::{MUTED, STRONG};
 
@@ -39,17 +40,7 @@ impl<'a> LineWriter<'a> {
 
     /// Returns the lines that [`LineWriter::text`] would write.
     pub fn wrap(&self, text: &str, indent: usize) -> Vec<String> {
-        let (width, mut lines, mut line) = (usize::from(self.area.width), Vec::new(), String::new());
-        for word in text.split(' ') {
-            if !line.trim().is_empty() && text_width(&line) + 1 + text_width(word) > width {
-                lines.push(std::mem::replace(&mut line, " ".repeat(indent)));
-            } else if !line.trim().is_empty() {
-                line.push(' ');
-            }
-            line.push_str(word);
-        }
-        lines.push(line);
-        lines
+        wrap(text, self.area.width.into(), indent)
     }
 
     pub fn skip(&mut self) {
@@ -67,11 +58,42 @@ impl<'a> LineWriter<'a> {
     }
 }
 
+/// Breaks text between words. Continuation lines are indented by `indent`.
+pub fn wrap(text: &str, width: usize, indent: usize) -> Vec<String> {
+    let (mut lines, mut line) = (Vec::new(), String::new());
+    for word in text.split(' ') {
+        if !line.trim().is_empty() && text_width(&line) + 1 + text_width(word) > width {
+            lines.push(std::mem::replace(&mut line, " ".repeat(indent)));
+        } else if !line.trim().is_empty() {
+            line.push(' ');
+        }
+        line.push_str(word);
+    }
+    lines.push(line);
+    lines
+}
+
 /// Draws a border with a title, and returns the inner area.
 pub fn pane(buffer: &mut Buffer, area: Rect, title: &str) -> Rect {
+    panel(buffer, area, Span::styled(title, STRONG), Span::default(), Color::DarkGray)
+}
+
+/// Like [`pane`], with a coloured border and a note in its bottom right corner.
+pub fn panel<'a>(
+    buffer: &mut Buffer,
+    area: Rect,
+    title: impl Into<Line<'a>>,
+    note: Span<'a>,
+    border: Color,
+) -> Rect {
     let area = area.intersection(buffer.area);
-    let title = format!(" {title} ");
-    let block = Block::new().borders(Borders::ALL).border_style(MUTED).title(Span::styled(title, STRONG));
+    let padded =
+        |line: Line<'a>| Line::from_iter([Span::raw(" ")].into_iter().chain(line).chain([Span::raw(" ")]));
+    let mut block = Block::bordered().border_type(BorderType::Rounded).border_style(border);
+    block = block.title_style(Color::Reset).title(padded(title.into()));
+    if !note.content.is_empty() {
+        block = block.title_bottom(padded(note.into()).right_aligned());
+    }
     let inside = block.inner(area);
     if !area.is_empty() {
         block.render(area, buffer);
@@ -147,6 +169,32 @@ pub fn bar(part: u64, whole: u64, width: usize) -> String {
     }
     let left = width - bar.chars().count();
     bar + &"░".repeat(left)
+}
+
+/// A gradient of colours from the 256-colour palette, which are visible on dark and on light backgrounds.
+#[derive(Clone, Copy)]
+pub struct Ramp(pub &'static [u8]);
+
+impl Ramp {
+    /// From green to red, for a resource that can run out.
+    pub const USAGE: Ramp = Ramp(&[35, 71, 142, 172, 167]);
+    /// From blue to pink, for a part of a whole.
+    pub const SHARE: Ramp = Ramp(&[32, 68, 104, 140, 134, 170]);
+
+    /// The colour of this step out of `steps`, counted from 0.
+    pub fn at(self, step: usize, steps: usize) -> Color {
+        Color::Indexed(self.0[step * self.0.len() / steps])
+    }
+}
+
+/// The percentage in five cells, followed by a row of `cells` segments.
+pub fn meter(percent: u64, cells: usize, ramp: Ramp) -> Line<'static> {
+    let lit = (percent.min(100) as usize * cells + 50) / 100;
+    let segment = |at: usize| match at < lit {
+        true => Span::styled("■", Style::new().fg(ramp.at(at, cells))),
+        false => Span::styled("·", MUTED),
+    };
+    [Span::raw(format!("{percent:>3}% "))].into_iter().chain((0..cells).map(segment)).collect()
 }
 
 /// The levels of a sparkline, lowest first.

@@ -33,7 +33,7 @@ async fn top_shows_migrations_and_survives_a_node_failure() {
         assert!(printed.text().contains(text), "{printed:?}");
     }
     let mut top = Terminal::start(cluster.command(&["top", "--allow-changes"]), 100, 30);
-    top.wait_for(&["live", "4 of 4 nodes up", "all 3 shards are healthy", "none in the last day"]);
+    top.wait_for(&["live", "4 of 4 nodes up", "all 3 shards are healthy", "user admin", "changes allowed"]);
     assert!(top.is_alternate_screen());
     succeeds(&cluster, &format!("migrate --shard {shard} --from {from} --to {to}"));
     top.press("4");
@@ -81,13 +81,27 @@ async fn top_shows_migrations_and_survives_a_node_failure() {
     cluster.wait_for_equal_digests(&client, Duration::from_secs(60)).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn top_shows_a_lost_quorum_and_its_next_step_ends_the_outage() {
+    let (mut cluster, _client) = Cluster::start_replicated(3, "").await;
+    let mut top = Terminal::start(cluster.command(&["top"]), 80, 24);
+    top.wait_for(&["3 of 3 nodes up", "live"]);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    top.wait_for(&["✖ NO QUORUM", "next: start the missing nodes", "no response from n2", "↑read ?"]);
+    follow(&mut top, "4Activity");
+    top.wait_for(&["✖ NO QUORUM", "unknown without the meta leader"]);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.restart());
+    top.wait_for(&["3 of 3 nodes up", "live"]);
+}
+
 /// Presses a key once the screen shows its hint, which starts with the key's name.
 fn follow(top: &mut Terminal, hint: &str) {
     top.wait_for(&[hint]);
     top.press(match hint.split(' ').next().unwrap() {
         "enter" => "\r",
         "esc" => "\x1b",
-        key => key,
+        key => &key[..1],
     });
 }
 
@@ -109,7 +123,7 @@ fn a_newcomer_operates_the_demo_with_only_the_keys_on_the_screen() {
 
     // Find the hot shard, and add a node for it.
     top.wait_for(&["hottest: s2"]);
-    follow(&mut top, "7 Grid");
+    follow(&mut top, "7Grid");
     top.wait_for(&["▸s2", "CPU"]);
     follow(&mut top, "m move");
     top.wait_for(&["Press a to add a node"]);
@@ -130,7 +144,7 @@ fn a_newcomer_operates_the_demo_with_only_the_keys_on_the_screen() {
     top.wait_for(&["▲ undone"]);
 
     // Find and edit a key.
-    follow(&mut top, "9 Keys");
+    follow(&mut top, "9Keys");
     follow(&mut top, "/ find");
     top.press("/config/banner");
     follow(&mut top, "enter go");
@@ -139,6 +153,7 @@ fn a_newcomer_operates_the_demo_with_only_the_keys_on_the_screen() {
     top.wait_for(&["replace Welcome with:"]);
     assert!(!top.is_alternate_screen());
     top.press("Closed today\r");
+    follow(&mut top, "w writes it");
     top.wait_for(&["saved /config/banner", "│Closed today"]);
 
     // Run a query.
@@ -148,7 +163,7 @@ fn a_newcomer_operates_the_demo_with_only_the_keys_on_the_screen() {
     top.wait_for(&["Lima", "Oslo", "Tokyo"]);
     follow(&mut top, "esc close");
     top.wait_for(&["? help"]);
-    follow(&mut top, "1 Overview");
+    follow(&mut top, "1Overview");
     follow(&mut top, "q quit");
     assert_eq!(top.wait(), Some(0));
 }

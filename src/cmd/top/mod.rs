@@ -29,10 +29,10 @@ const COLUMNS_DEFAULT: u16 = 100;
 /// Monitor and operate the cluster, and browse its keys
 ///
 ///   nomad top                    start the monitor
-///   nomad top --allow-changes    also move shards, drain nodes and edit keys
+///   nomad top --allow-changes    also limit users, move shards and edit keys
 ///   nomad top --once             print one screen as text; see --screen
 ///
-/// Keys 1 to 9 switch between the screens, ? lists all keys, and q quits. The key :
+/// Keys 0 to 9 switch between the screens, ? lists all keys, and q quits. The key :
 /// opens a prompt for the commands of `nomad shell`. The monitor is read-only
 /// unless you pass --allow-changes. It logs with -v only if stderr is redirected.
 #[derive(Debug, clap::Args)]
@@ -107,9 +107,18 @@ impl Top {
         if !self.once && !ui.stdout_is_terminal() {
             return Err(Failure::usage("nomad top needs a terminal").hint("nomad top --once"));
         }
-        let name = global.target()?.context.name;
-        let options =
-            Options { name, screen: self.screen, allows_changes: self.allow_changes, interval: self.every };
+        let context = global.target()?.context;
+        let user = context.user_name().unwrap_or_else(|| "unknown".to_owned());
+        // With `--endpoint`, an insecure context can reach another cluster than the one that it names.
+        let is_named = !context.name.is_empty() && global.endpoint.is_empty();
+        let name = if is_named { context.name } else { context.endpoints.join(", ") };
+        let options = Options {
+            name,
+            user,
+            screen: self.screen,
+            allows_changes: self.allow_changes,
+            interval: self.every,
+        };
         let theme =
             TerminalCapabilities { coloured: ui.is_colored(), ascii: self.ascii || is_ascii_locale() };
         if self.once {
@@ -119,10 +128,7 @@ impl Top {
             })?;
             let text = draw::as_text(&app, ui.columns().unwrap_or(COLUMNS_DEFAULT), theme);
             ui.line(&text)?;
-            if let Some(outage) = app.view_model().and_then(|model| model.health.outage()) {
-                let failure = Failure::new(Exit::Unreachable, "cannot get the status from the meta leader");
-                return Err(failure.because(outage.text.clone()).hint(outage.hint.clone()));
-            }
+            session::require_quorum(app.view_model().and_then(|model| model.health.outage()))?;
             return Ok(Exit::Done);
         }
         let for_pane = Global {

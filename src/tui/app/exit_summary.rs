@@ -13,7 +13,8 @@ impl App {
         let Some(model) = &self.live else { return String::new() };
         let (health, busiest) = (&model.health, self.history.peak);
         let ended = model.migrations.iter().filter(|migration| migration.is_settled()).count();
-        let first = model.messages.first().map_or(String::new(), |remark| remark.text.clone());
+        let first = model.messages.iter().find(|remark| !remark.is_standing_advice());
+        let first = first.map_or(String::new(), |remark| remark.text.clone());
         format!(
             "{} for {}: {} of {} up; {first}\npeak load: {} and {} per second\n{}, {} in \
              the last day; for text output: nomad top --once",

@@ -16,11 +16,13 @@ use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, MouseButton, MouseEvent,
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::Span;
 use nodenomad_net::wire::{MapReply, MonitorRequest};
+use nodenomad_view::clients::ClientList;
 use nodenomad_view::history::MetricsHistory;
 use nodenomad_view::view_model::ViewModel;
 use ratatui::layout::{Position, Rect};
 use tokio::time::Instant;
 
+use super::columns::CLIENT_WORK;
 use super::command_line::CommandLine;
 use super::component::Reaction;
 use super::dialog::Dialog;
@@ -30,13 +32,12 @@ use super::key_tree::{self, KeyTree};
 use super::keys::{self, KeyAction};
 use super::list::{Cursor, Sorting};
 use super::tabs::{ClickableAreas, Screen};
+use super::timeline::{self, Timeline};
 
 pub use super::effect::Effect;
 pub use grid_cursor::GridCursor;
 pub use sample::Sample;
 
-/// The time windows that charts can show, in seconds.
-pub const WINDOWS_S: [u64; 6] = [60, 120, 300, 900, 1800, 3600];
 /// Rows to move for Page Up and Page Down.
 const PAGE_ROWS: isize = 10;
 /// Rows to move for one step of the mouse wheel.
@@ -45,6 +46,8 @@ const WHEEL_ROWS: isize = 3;
 const NOTE_DURATION: Duration = Duration::from_secs(6);
 /// The data is stale after this many polling intervals without a response.
 const STALE_INTERVALS: u32 = 3;
+/// A poll can wait for a silent node, so a shorter interval counts as this long.
+const STALE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum length of a filter, in characters.
 const FILTER_MAX: usize = 60;
 
@@ -53,6 +56,7 @@ const FILTER_MAX: usize = 60;
 pub struct Options {
     /// The cluster's name.
     pub name: String,
+    pub user: String,
     /// The initial screen.
     pub screen: Screen,
     /// Whether the user can change data and operate the cluster.
@@ -84,6 +88,9 @@ pub enum Event {
     /// The completions of this line.
     Completed(String, Completions),
     KeyTree(Box<key_tree::Update>),
+    Timeline(Box<timeline::Update>),
+    /// The cluster's clients, or an error message.
+    Clients(Result<ClientList, String>),
     /// The editor has exited, with the saved content or an error message.
     Edited(Result<Vec<u8>, String>),
     /// The result of an operation on a local node, as a message for the user.
@@ -109,11 +116,13 @@ pub struct App {
     pub options: Options,
     pub screen: Screen,
     pub history: MetricsHistory,
-    /// Index into [`WINDOWS_S`].
-    pub window: usize,
+    pub timeline: Timeline,
+    /// The clients or an error message. `None` until the nodes have responded to a screen that shows them.
+    pub clients: Option<Result<ClientList, String>>,
     /// The number of the enlarged pane, counted from 1, or 0 to show all panes.
     pub pane: usize,
     pub shows_help: bool,
+    pub is_ring_by_load: bool,
     /// Whether the host can add, kill and restart nodes.
     pub is_local: bool,
     pub dialog: Option<Dialog>,
@@ -127,6 +136,7 @@ pub struct App {
     shards: (Cursor, Sorting),
     nodes: (Cursor, Sorting),
     migrations: (Cursor, Sorting),
+    client_list: (Cursor, Sorting),
     /// The lowest possible ID of a migration that the user has started, and that no poll has shown yet.
     awaited_migration: Option<u64>,
     is_forbidden: bool,
@@ -148,9 +158,11 @@ impl App {
             screen: options.screen,
             options,
             history: MetricsHistory::default(),
-            window: 1,
+            timeline: Timeline::default(),
+            clients: None,
             pane: 0,
             shows_help: false,
+            is_ring_by_load: false,
             is_local: false,
             dialog: None,
             command_line: CommandLine::default(),
@@ -163,6 +175,7 @@ impl App {
             nodes: (Cursor::default(), Sorting::by(0)),
             // Keep the view model's order, with migrations in progress first.
             migrations: (Cursor::default(), Sorting::by(0)),
+            client_list: (Cursor::default(), Sorting { column: CLIENT_WORK, descending: true }),
             awaited_migration: None,
             is_forbidden: false,
             readable: Some(Vec::new()),
@@ -181,6 +194,13 @@ impl App {
     pub fn next_request(&self) -> MonitorRequest {
         let (term, moment, event) = self.history.position();
         MonitorRequest { map_version: self.map.version, term, moment, event, databases: true }
+    }
+
+    /// Whether the screen shows the clients and needs a newer list. Otherwise the nodes are not asked for them.
+    pub fn wants_clients(&self) -> bool {
+        matches!(self.screen, Screen::Overview | Screen::Clients)
+            && self.live.is_some()
+            && (self.frozen.is_none() || self.clients.is_none())
     }
 
     /// Applies an event, and returns the side effect that it requires.
@@ -213,6 +233,13 @@ impl App {
                 let reaction = self.key_tree.apply(*update);
                 return self.react(reaction);
             }
+            Event::Timeline(update) => {
+                self.timeline.apply(*update);
+                let events = self.timeline.events();
+                self.live =
+                    self.live.take().map(|model| Arc::new(Arc::unwrap_or_clone(model).with_events(events)));
+            }
+            Event::Clients(clients) => self.clients = Some(clients),
             Event::Edited(result) => {
                 let reaction = self.key_tree.edited(result);
                 return self.react(reaction);
@@ -271,7 +298,10 @@ impl App {
             model.hide_bounds(readable);
         }
         self.pin_selection();
-        self.live = Some(Arc::new(model));
+        if self.frozen.is_none() {
+            self.timeline.set_now(model.now_ms);
+        }
+        self.live = Some(Arc::new(model.with_events(self.timeline.events())));
         (self.last_response_at, self.poll_error) = (Some(self.now), None);
     }
 
@@ -286,7 +316,9 @@ impl App {
         };
         match self.now.saturating_duration_since(last_response_at) {
             _ if self.frozen.is_some() => Freshness::Frozen,
-            silence if silence > self.options.interval * STALE_INTERVALS => Freshness::Stale(silence),
+            silence if silence > self.options.interval.max(STALE_INTERVAL_MIN) * STALE_INTERVALS => {
+                Freshness::Stale(silence)
+            }
             _ => Freshness::Live,
         }
     }
@@ -302,7 +334,7 @@ impl App {
     }
 
     pub fn window_ms(&self) -> u64 {
-        WINDOWS_S[self.window] * 1000
+        self.timeline.window_ms()
     }
 
     pub(crate) fn show_note(&mut self, message: String) {
@@ -332,11 +364,13 @@ impl App {
         {
             return None;
         }
-        if self.screen == Screen::Keys {
-            let reaction = self.key_tree.handle_key(key);
-            if reaction != Reaction::Ignored {
-                return self.react(reaction);
-            }
+        let reaction = match self.screen {
+            Screen::Keys => self.key_tree.handle_key(key),
+            Screen::Charts => self.timeline.handle_key(key),
+            _ => Reaction::Ignored,
+        };
+        if reaction != Reaction::Ignored {
+            return self.react(reaction);
         }
         self.dispatch(action?)
     }
@@ -375,9 +409,8 @@ impl App {
                 self.sorting().next(columns);
             }
             KeyAction::Reverse => self.sorting().reverse(),
-            KeyAction::Zoom(by) => {
-                self.window = self.window.saturating_add_signed(by).min(WINDOWS_S.len() - 1);
-            }
+            KeyAction::RingMeasure => self.is_ring_by_load = !self.is_ring_by_load,
+            KeyAction::Zoom(by) => self.timeline.zoom(by),
             KeyAction::Freeze => {
                 self.frozen = if self.frozen.is_some() { None } else { self.live.clone() };
             }
@@ -395,6 +428,8 @@ impl App {
         if self.screen != screen {
             (self.screen, self.pane) = (screen, 0);
             self.filter.clear();
+            self.timeline.return_to_now();
+            self.clients.take_if(|_| !matches!(screen, Screen::Overview | Screen::Clients));
         }
     }
 
@@ -410,7 +445,7 @@ impl App {
                 return;
             }
             // Toggle the enlarged details pane.
-            Screen::Shards => {
+            Screen::Shards | Screen::Clients => {
                 self.pane = if self.pane == 2 { 0 } else { 2 };
                 return;
             }
@@ -471,7 +506,9 @@ impl App {
     /// The suggested `nomad` command for the selection.
     fn command(&self) -> Option<String> {
         match self.screen {
-            Screen::Overview | Screen::Charts => {
+            Screen::Charts => Some(self.timeline.command()),
+            Screen::Clients => Some("nomad clients".to_owned()),
+            Screen::Overview => {
                 let remarks = self.view_model()?.messages.iter();
                 let hint = remarks.map(|remark| &remark.hint).find(|hint| !hint.is_empty());
                 Some(hint.cloned().unwrap_or_else(|| "nomad status".to_owned()))

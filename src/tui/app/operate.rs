@@ -62,6 +62,20 @@ impl App {
                 self.show_note(format!("Restarting {}.", node?));
                 return Some(Effect::Node(NodeControl::Restart(node?)));
             }
+            Change::Limit | Change::LiftLimit | Change::Disconnect => {
+                // The selection must stay on this client when another one becomes the heaviest.
+                self.step(0);
+                let client = self.selected_client()?;
+                let operation = match change {
+                    Change::Limit => operations::limit(client),
+                    Change::LiftLimit => operations::lift_limit(client),
+                    _ => operations::disconnect(client),
+                };
+                match operation {
+                    Ok(operation) => operation,
+                    Err(why) => return self.refuse(why),
+                }
+            }
             Change::Activity(control) => {
                 let activity = self.selected_activity()?;
                 let Some(command) = activity.command(control) else {
@@ -112,7 +126,10 @@ impl App {
         }
         if operation.migrates {
             self.frozen = None;
-            self.show(Screen::Migrations);
+            // The ring shows the move itself.
+            if self.screen != Screen::Ring {
+                self.show(Screen::Migrations);
+            }
             self.migrations.0 = Cursor::default();
             self.awaited_migration = Some(self.newest_migration().map_or(0, |id| id + 1));
         }

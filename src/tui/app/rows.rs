@@ -1,13 +1,19 @@
 //! Filtering, sorting and selection of the rows in the monitor's lists.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
 use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_view::activity::Activity;
+use nodenomad_view::clients::ClientView;
 use nodenomad_view::view_model::{NodeRow, ShardRow};
 use ratatui::layout::{Position, Rect};
 
 use super::{App, GridCursor, Screen};
-use crate::columns::{Column, MIGRATIONS, NODES, SHARDS, compare_migrations, compare_nodes, compare_shards};
+use crate::columns::{
+    CLIENTS, Column, MIGRATIONS, NODES, SHARDS, compare_clients, compare_migrations, compare_nodes,
+    compare_shards,
+};
 use crate::grid::column_at;
 use crate::list::{Cursor, Sorting, first_visible_row};
 
@@ -42,7 +48,10 @@ impl App {
         let filter = self.filter.to_lowercase();
         let matches_filter = |node: &&NodeRow| {
             let view = &node.view;
-            contains(&filter, [&NodeId(view.id).to_string(), &view.locality(), view.state.word(), &view.addr])
+            contains(
+                &filter,
+                [&NodeId(view.id).to_string(), &view.locality(), view.state.word(), &view.addr, &view.name],
+            )
         };
         let mut rows: Vec<&NodeRow> = model.nodes.iter().filter(matches_filter).collect();
         let sorting = self.nodes.1;
@@ -61,6 +70,30 @@ impl App {
         rows
     }
 
+    /// All clients, the most work first.
+    pub fn all_clients(&self) -> &[ClientView] {
+        match &self.clients {
+            Some(Ok(list)) => &list.clients,
+            _ => &[],
+        }
+    }
+
+    pub fn client_rows(&self) -> Vec<&ClientView> {
+        let filter = self.filter.to_lowercase();
+        let matches_filter = |client: &&ClientView| {
+            contains(&filter, [&client.label(), client.prefix.as_deref().unwrap_or_default()])
+        };
+        let mut rows: Vec<&ClientView> = self.all_clients().iter().filter(matches_filter).collect();
+        let sorting = self.client_list.1;
+        rows.sort_by(|a, b| sorting.apply(compare_clients(a, b, sorting.column)));
+        rows
+    }
+
+    pub fn selected_client(&self) -> Option<&ClientView> {
+        let rows = self.client_rows();
+        self.client_list.0.row(&client_ids(&rows)).map(|row| rows[row])
+    }
+
     fn shard_ids(&self) -> Vec<u64> {
         self.shard_rows().iter().map(|shard| shard.view.id).collect()
     }
@@ -70,6 +103,7 @@ impl App {
             Screen::Shards | Screen::Ring | Screen::Grid => self.shard_ids(),
             Screen::Nodes => self.node_rows().iter().map(|node| node.view.id).collect(),
             Screen::Migrations => self.activity_rows().iter().map(|activity| activity.id).collect(),
+            Screen::Clients => client_ids(&self.client_rows()),
             Screen::Overview | Screen::Charts | Screen::Heat | Screen::Keys => Vec::new(),
         }
     }
@@ -113,6 +147,7 @@ impl App {
         match self.screen {
             Screen::Nodes => self.nodes.1,
             Screen::Migrations => self.migrations.1,
+            Screen::Clients => self.client_list.1,
             _ => self.shards.1,
         }
     }
@@ -121,6 +156,7 @@ impl App {
         match self.screen {
             Screen::Nodes => &mut self.nodes.1,
             Screen::Migrations => &mut self.migrations.1,
+            Screen::Clients => &mut self.client_list.1,
             _ => &mut self.shards.1,
         }
     }
@@ -130,6 +166,7 @@ impl App {
         match self.screen {
             Screen::Nodes => NODES,
             Screen::Migrations => MIGRATIONS,
+            Screen::Clients => CLIENTS,
             _ => SHARDS,
         }
     }
@@ -138,6 +175,7 @@ impl App {
         match self.screen {
             Screen::Nodes => self.nodes.0,
             Screen::Migrations => self.migrations.0,
+            Screen::Clients => self.client_list.0,
             Screen::Grid => self.grid.shard.or(self.hottest()),
             _ => self.shards.0,
         }
@@ -147,15 +185,16 @@ impl App {
         match self.screen {
             Screen::Nodes => &mut self.nodes.0,
             Screen::Migrations => &mut self.migrations.0,
+            Screen::Clients => &mut self.client_list.0,
             Screen::Grid => &mut self.grid.shard,
             _ => &mut self.shards.0,
         }
     }
 
     /// Turns the default selection into an explicit one, so that it stays on the same row when new data
-    /// arrives.
+    /// arrives. The grid and the clients follow their busiest row instead.
     pub(super) fn pin_selection(&mut self) {
-        if self.screen != Screen::Grid && !self.cursor().is_chosen() {
+        if !matches!(self.screen, Screen::Grid | Screen::Clients) && !self.cursor().is_chosen() {
             self.step(0);
         }
     }
@@ -222,6 +261,11 @@ impl App {
             self.cursor_mut().select(&ids, row);
         }
     }
+}
+
+fn client_ids(clients: &[&ClientView]) -> Vec<u64> {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    clients.iter().map(|client| hasher.hash_one((&client.user, &client.address, &client.protocol))).collect()
 }
 
 /// Whether any of `texts` contains `filter`, which must be in lower case.

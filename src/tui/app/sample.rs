@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use nodenomad_client::StatusDetails;
-use nodenomad_model::wire::TimelineEvent;
 use nodenomad_net::wire::{MapReply, MonitorReply};
 use nodenomad_view::view_model::ViewModel;
 
@@ -13,14 +12,12 @@ pub struct Sample {
     pub response: MonitorReply,
     pub details: StatusDetails,
     pub model: ViewModel,
-    /// The events that the model's activity list includes.
-    pub events: Arc<Vec<TimelineEvent>>,
 }
 
 impl Sample {
     pub fn new(map: Arc<MapReply>, mut response: MonitorReply, details: StatusDetails) -> Sample {
         let model = ViewModel::with_details(&map, &response, &details);
         response.nodes = Vec::new();
-        Sample { map, response, details, model, events: Arc::default() }
+        Sample { map, response, details, model }
     }
 }

@@ -42,7 +42,7 @@ type Scale = [u64; SHADES.len()];
 impl HeatMap {
     /// Draws at least the last `window_ms`.
     pub fn draw(&self, window_ms: u64, buffer: &mut Buffer, area: Rect) {
-        let inside = pane(buffer, area, "Requests by key range over time");
+        let inside = pane(buffer, area, "Load by key range over time");
         let (Some(selected), Some(last)) = (self.selected_row(), self.history.last()) else {
             return LineWriter::new(buffer, inside).line("The meta leader has not reported any load yet.");
         };
@@ -67,7 +67,7 @@ impl HeatMap {
         let scale = [0, 1, peak / 8, peak / 4, peak / 2];
 
         let header =
-            [" FROM KEY".to_owned(), time_axis(times.width.into(), step_ms), " OPS/S SHARD  LEAD".to_owned()];
+            [" FROM KEY".to_owned(), time_axis(times.width.into(), step_ms), "  LOAD SHARD  LEAD".to_owned()];
         let mut lines: Vec<[Line<'static>; 3]> =
             vec![header.map(|text| Line::from(Span::styled(text, STRONG)))];
         let height = usize::from(area.height.saturating_sub(FIXED_LINES).max(1));
@@ -131,7 +131,7 @@ impl HeatMap {
         let width = usize::from(writer.rest().width).saturating_sub(24) / 2;
         let start = self.label(&self.starts[row], width);
         let end = self.starts.get(row + 1).map_or("(last key)".to_owned(), |end| self.label(end, width));
-        writer.line(Span::styled(format!(" {start} – {end}: {} ops/s", short_count(load.per_s)), STRONG));
+        writer.line(Span::styled(format!(" {start} – {end}: load {}", short_count(load.per_s)), STRONG));
         let is_part = self.loads.iter().filter(|other| other.shard == load.shard).count() > 1;
         let remark = match shard.obstacle {
             _ if load.shards > 1 => format!("; the busiest of {} shards", load.shards),
@@ -143,7 +143,7 @@ impl HeatMap {
         };
         let leader = node_name(shard.leader);
         writer.line(format!(
-            " {} (leader {leader}) serves {} ops/s{remark}",
+            " {} (leader {leader}) has load {}{remark}",
             ShardId(shard.id),
             short_count(shard.per_s)
         ));
@@ -207,7 +207,7 @@ fn busiest_leader(samples: &[Option<&Sample>], last: &Sample) -> [Line<'static>;
 }
 
 fn legend(scale: &Scale) -> Line<'static> {
-    let mut spans = vec![Span::raw(" ops/s ")];
+    let mut spans = vec![Span::raw(" load ")];
     for (level, lowest) in scale.iter().enumerate() {
         let more = if level == 0 { "" } else { "+" };
         spans.extend([shade(level), Span::raw(format!(" {}{more}  ", short_count(*lowest)))]);

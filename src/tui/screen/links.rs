@@ -15,7 +15,7 @@ use ratatui::layout::Rect;
 use ratatui::text::{Line, Span};
 
 use super::{muted, plain, state, styled};
-use crate::theme::{STRONG, Severity};
+use crate::theme::{STRONG, Severity, node_style};
 use crate::widgets::{LineWriter, pane};
 
 const TITLE: &str = "Links: round trip in ms, or lost heartbeats";
@@ -36,11 +36,13 @@ pub fn draw(matrix: &LinkMatrix, buffer: &mut Buffer, area: Rect) {
     };
     let inside = pane(buffer, area, &title);
     let mut writer = LineWriter::new(buffer, inside);
-    let names: String =
-        columns.iter().map(|to| format!("{:>CELL_WIDTH$}", NodeId(*to).to_string())).collect();
-    writer.line(muted(" ".repeat(NAME_WIDTH) + &names));
+    let name = |to: &u64| styled(format!("{:>CELL_WIDTH$}", NodeId(*to).to_string()), node_style(*to));
+    writer.line(Line::from_iter([plain(" ".repeat(NAME_WIDTH))].into_iter().chain(columns.iter().map(name))));
     for from in rows {
-        let mut line = vec![styled(format!("{:<NAME_WIDTH$}", NodeId(from).to_string()), STRONG)];
+        let mut line = vec![styled(
+            format!("{:<NAME_WIDTH$}", NodeId(from).to_string()),
+            node_style(from).patch(STRONG),
+        )];
         for to in &columns {
             let span = matrix.link(from, *to).map_or_else(|| muted("·"), cell);
             line.push(styled(format!("{:>CELL_WIDTH$}", span.content), span.style));

@@ -1,85 +1,73 @@
-//! The activity screen: migrations, splits, merges, jobs and alerts. Below the list are details of the selected row,
-//! and events.
+//! The activity screen: migrations, splits, merges, jobs and events, with details of the selected row.
 
 use nodenomad_view::activity::{Activity, Progress};
 use nodenomad_view::humanize;
 use nodenomad_view::migration::{MigrationView, stages};
 use nodenomad_view::view_model::ViewModel;
 use ratatui::buffer::Buffer;
-use ratatui::layout::{Constraint, Layout, Rect};
-use ratatui::text::{Line, Span};
+use ratatui::layout::Rect;
+use ratatui::style::Color;
+use ratatui::text::Line;
 
-use super::{charts, muted, plain, split, state, styled};
+use super::{muted, plain, state, styled};
 use crate::app::App;
 use crate::columns::MIGRATIONS;
 use crate::grid;
 use crate::theme::{STRONG, Severity, SeverityStyle};
-use crate::widgets::{LineWriter, bar, pane};
+use crate::widgets::{LineWriter, bar, pane, panel};
 
 /// Width of a progress bar when there is enough space, in cells.
 const BAR_CELLS: usize = 12;
-/// Minimum widths of the two panes below the list. The details must fit all stages, and two commands.
-const DETAILS_WIDTH: u16 = 62;
-const EVENTS_WIDTH: u16 = 36;
 
-pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let (list, below) = split(app, area);
+pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, list: Rect, below: Rect) {
     let rows = app.activity_rows();
     grid::draw(buffer, list, MIGRATIONS, app.sorted(), app.selected(), rows.len(), |at| {
         row(rows[at], model.now_ms)
     });
-    if model.activity.is_empty() && list.height > 2 {
-        let hint = Rect { y: list.y + 2, height: list.height - 2, ..list };
-        let mut writer = LineWriter::new(buffer, hint);
-        writer.line(muted("No migrations, splits, jobs or alerts in the last day."));
-        writer.line(Line::from(vec![
-            muted("try "),
-            plain("nomad migrate --shard 1; nomad migrate plan --rebalance"),
-        ]));
+    if let Some(activity) = app.selected_activity() {
+        return details(activity, model, buffer, below);
     }
-    if below.height == 0 {
-        return;
-    }
-    match app.selected_activity() {
-        None => charts::draw_events(app, model, buffer, below),
-        Some(activity) if below.width < DETAILS_WIDTH + EVENTS_WIDTH => {
-            details(activity, model, buffer, below)
-        }
-        Some(activity) => {
-            let width = DETAILS_WIDTH.max(below.width / 2);
-            let [left, right] =
-                Layout::horizontal([Constraint::Length(width), Constraint::Fill(1)]).areas(below);
-            details(activity, model, buffer, left);
-            charts::draw_events(app, model, buffer, right);
-        }
+    let inside = pane(buffer, below, "Activity");
+    let mut writer = LineWriter::new(buffer, inside);
+    match model.unknown() {
+        Some(unknown) => writer.text(unknown, 0),
+        None if !model.activity.is_empty() => writer.line("no row matches the filter"),
+        None => writer.text("no recent moves, jobs or events; try nomad migrate --help", 0),
     }
 }
 
-fn row(activity: &Activity, now_ms: u64) -> Vec<Span<'static>> {
+fn row(activity: &Activity, now_ms: u64) -> Vec<Line<'static>> {
     let progress = activity.progress.as_ref();
     let summary = match progress {
         Some(Progress { stage, done, total, label, .. }) => {
-            format!("{stage:<8} {} {label:>5}", bar(*done, *total, BAR_CELLS))
+            plain(format!("{stage:<8} {} {label:>5}", bar(*done, *total, BAR_CELLS)))
         }
-        None if activity.is_unfinished() => activity.detail.clone(),
-        None => activity.reason.clone(),
+        None if activity.is_unfinished() => muted(activity.detail.as_str()),
+        None => muted(activity.reason.as_str()),
     };
+    let gap = if summary.content.is_empty() { "" } else { "  " };
     let rate = progress.map(|it| it.bytes_per_s).filter(|rate| *rate > 0);
-    let duration = |ms: Option<u64>| plain(ms.map_or("-".to_owned(), humanize::short_duration));
+    let duration = |ms: Option<u64>| Line::from(ms.map_or("-".to_owned(), humanize::short_duration));
     vec![
-        plain(activity.name.clone()),
-        plain(activity.text.clone()),
-        plain(summary),
-        plain(rate.map_or("-".to_owned(), |rate| format!("{}/s", humanize::short_size(rate)))),
+        activity.name.clone().into(),
+        Line::from(vec![plain(format!("{:<14}{gap}", activity.text)), summary]),
+        activity.user.clone().into(),
+        rate.map_or("-".to_owned(), |rate| format!("{}/s", humanize::short_size(rate))).into(),
         duration(progress.and_then(|it| it.seconds_left).map(|seconds| seconds * 1000)),
         duration(activity.started_at_ms.map(|at_ms| now_ms.saturating_sub(at_ms))),
-        state(activity.severity, &activity.state),
+        state(activity.severity, &activity.state).into(),
     ]
 }
 
 fn details(activity: &Activity, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let inside = pane(buffer, area, &format!("{}: {}", activity.name, activity.text));
+    let user = if activity.user.is_empty() { String::new() } else { format!(" by {}", activity.user) };
+    let note = muted(activity.started_at_ms.map(humanize::datetime).unwrap_or_default() + &user);
+    let title = styled(format!("{}: {}", activity.name, activity.text), STRONG);
+    let inside = panel(buffer, area, title, note, Color::DarkGray);
     let mut writer = LineWriter::new(buffer, inside);
+    if let Some(unknown) = model.unknown() {
+        writer.line(styled(unknown, Severity::Warning.style()));
+    }
     if !activity.reason.is_empty() {
         writer.text(&format!("reason: {}", activity.reason), 2);
     }

@@ -1,175 +1,130 @@
-//! The overview screen: health, request rates, latencies, migrations, data jobs and nodes.
+//! The overview screen: the findings, and below them two columns, each with a chart and lists.
+//!
+//! The findings and the lists take the lines that their content needs, and the charts take the rest.
 
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::jobs::job::migration::Stage;
-use nodenomad_model::reports::latency::FINE;
-use nodenomad_model::reports::state::{MigrationState, NodeCondition};
-use nodenomad_model::wording::counted;
-use nodenomad_view::history::CURRENT_WINDOW_MS;
+use nodenomad_model::reports::state::MigrationState;
 use nodenomad_view::humanize;
-use nodenomad_view::jobs::JobView;
 use nodenomad_view::migration::MigrationView;
-use nodenomad_view::view_model::{NodeRow, ViewModel};
+use nodenomad_view::view_model::{HealthMessage, Topic, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::Color;
 use ratatui::text::Line;
 
-use super::{charts, cpu_gauge, muted, plain, styled};
+use super::summaries::{self, job_line, stack};
+use super::trends::{LATENCY, REQUESTS};
+use super::{cpu_gauge, disk_gauge, muted, node_id, plain, state, styled};
 use crate::app::App;
-use crate::theme::{STRONG, Severity, SeverityStyle};
-use crate::widgets::{LineWriter, bar, pane, sparkline};
+use crate::theme::{STRONG, Severity, SeverityStyle, node_style};
+use crate::widgets::{LineWriter, bar, panel, wrap};
 
 /// Minimum size for the full layout.
 const WIDTH_FULL: u16 = 76;
 const HEIGHT_FULL: u16 = 18;
-/// Minimum number of free lines for a chart below the latency table.
-const GRAPH_LINES: u16 = 8;
-/// Width of a job's progress bar, in cells.
-const JOB_BAR_CELLS: usize = 12;
+/// Minimum height of a chart's pane.
+const CHART_LINES: u16 = 5;
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let panes: [fn(&App, &ViewModel, &mut Buffer, Rect); 5] = [health, rates, latencies, migrations, nodes];
-    if let Some(alone) = app.pane.checked_sub(1) {
-        return panes[alone.min(4)](app, model, buffer, area);
+    match app.pane {
+        1 => _ = findings(model, area.height, buffer, area),
+        2 => REQUESTS.draw(app, model, buffer, area),
+        3 => LATENCY.draw(app, model, buffer, area),
+        _ if area.width < WIDTH_FULL || area.height < HEIGHT_FULL => list(app, model, buffer, area),
+        _ => panes(app, model, buffer, area),
     }
-    if area.width < WIDTH_FULL || area.height < HEIGHT_FULL {
-        return list(app, model, buffer, area);
-    }
-    let node_lines = (model.nodes.len() as u16).div_ceil(columns(area.width - 2)) + 2;
-    let node_lines = node_lines.clamp(4, area.height / 3);
-    let job_lines =
-        if model.jobs.is_empty() { 0 } else { (model.jobs.len() as u16 + 2).min(area.height / 5) };
-    let [above, middle, between, below] = Layout::vertical([
-        Constraint::Fill(1),
-        Constraint::Fill(1),
-        Constraint::Length(job_lines),
-        Constraint::Length(node_lines),
-    ])
-    .areas(area);
-    jobs(model, buffer, between);
-    let halves = Layout::horizontal([Constraint::Percentage(45), Constraint::Percentage(55)]);
-    let ([first, second], [third, fourth]) = (halves.areas(above), halves.areas(middle));
-    for (pane, area) in panes.into_iter().zip([first, second, third, fourth, below]) {
-        pane(app, model, buffer, area);
-    }
+}
+
+fn panes(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
+    let below = findings(model, area.height * 2 / 5, buffer, area);
+    let [left, right] = Layout::horizontal([Constraint::Fill(1); 2]).areas(below);
+    let lines = below.height.saturating_sub(CHART_LINES.max(below.height / 3));
+    let load = [
+        summaries::heaviest_clients(app),
+        summaries::jobs(model, left.width),
+        summaries::prefixes(app),
+        summaries::busiest_shards(model),
+    ];
+    let chart = stack(&load, lines, buffer, left);
+    REQUESTS.draw(app, model, buffer, chart);
+    let moves = model.in_progress().map(|migration| migration_line(migration, usize::from(right.width - 2)));
+    let cluster =
+        [summaries::nodes(model), summaries::moves(model, moves.collect()), summaries::events(model)];
+    let chart = stack(&cluster, lines, buffer, right);
+    LATENCY.draw(app, model, buffer, chart);
 }
 
 /// A compact layout without borders for small terminals, with the most important lines first.
 fn list(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let mut writer = LineWriter::new(buffer, area);
     let lines = usize::from(area.height);
-    health_messages(model, &mut writer, (lines / 3).max(1));
-    let now = app.history.sum(model.now_ms, CURRENT_WINDOW_MS);
-    let rates = now.rates();
-    for (what, per_s, counts) in
-        [("read", rates.reads, &now.read_counts), ("write", rates.writes, &now.write_counts)]
-    {
-        let p99 = humanize::short_ms(FINE.percentile_us(counts, 990));
-        writer.line(Line::from(vec![
-            styled(format!("{what:<6}"), STRONG),
-            plain(format!("{:>5}/s  p99 {p99} ms", humanize::short_count(per_s))),
-        ]));
+    let (messages, more) = finding_lines(model, area.width, (lines / 3).max(1));
+    messages.into_iter().for_each(|line| writer.line(line));
+    if let Some(more) = more.filter(|_| lines > 3) {
+        writer.line(muted(format!("  {more}")));
+    }
+    let (rates, p99) = (REQUESTS.current(app, model), LATENCY.current(app, model));
+    for (at, what) in ["read  ", "write "].into_iter().enumerate() {
+        writer.line(vec![styled(what, STRONG), plain(format!("{:>5}/s  p99 {} ms", rates[at], p99[at]))]);
     }
     for migration in model.in_progress().take(lines / 4) {
         writer.line(migration_line(migration, usize::from(area.width)));
     }
     for job in model.jobs.iter().take(lines / 4) {
-        writer.line(job_line(job));
+        writer.line(job_line(job, area.width));
     }
-    for node in &model.nodes {
-        writer.line(node_line(node));
+    for node in model.nodes.iter().take(lines) {
+        let label = vec![state(node.state, ""), node_id(node.view.id), muted("  CPU ")];
+        let gauges = [cpu_gauge(node, model), muted("  disk ").into(), disk_gauge(node)];
+        writer.line(Line::from_iter(label.into_iter().chain(gauges.into_iter().flatten())));
     }
 }
 
-fn health(_: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let inside = pane(buffer, area, "Health");
+/// Draws the findings in at most `height` lines, and returns the space below them.
+fn findings(model: &ViewModel, height: u16, buffer: &mut Buffer, area: Rect) -> Rect {
+    let (lines, more) = finding_lines(model, area.width.saturating_sub(2), height.saturating_sub(2).into());
+    let height = height.min(lines.len() as u16 + 2);
+    let border = model.state().style().fg.unwrap_or(Color::Reset);
+    let (title, note) = (styled("Findings", STRONG), plain(more.unwrap_or_default()));
+    let inside = panel(buffer, Rect { height, ..area }, title, note, border);
     let mut writer = LineWriter::new(buffer, inside);
-    health_messages(model, &mut writer, usize::from(inside.height));
+    lines.into_iter().for_each(|line| writer.line(line));
+    Rect { y: area.y + height, height: area.height - height, ..area }
 }
 
-/// Writes as many whole messages as fit into `lines`, and counts the others. The first is shown in any case.
-fn health_messages(model: &ViewModel, writer: &mut LineWriter<'_>, mut lines: usize) {
+/// As many whole findings as fit into `height` lines, but at least the first, and a note that counts the others.
+fn finding_lines(model: &ViewModel, width: u16, height: usize) -> (Vec<Line<'static>>, Option<String>) {
+    let mut lines = Vec::new();
     for (at, message) in model.messages.iter().enumerate() {
-        let wrapped = writer.wrap(&format!("{} {}", message.state.symbol(), message.text), 2);
-        let remaining = model.messages.len() - at;
-        if at > 0 && wrapped.len() + usize::from(remaining > 1) > lines {
-            if lines > 0 {
-                writer.line(muted(format!("  and {remaining} more: nomad status")));
-            }
-            return;
+        let own = finding(message, width.into());
+        if at > 0 && lines.len() + own.len() > height {
+            let more = model.messages[at..].iter().filter(|message| message.state > Severity::Good).count();
+            return (lines, (more > 0).then(|| format!("and {more} more: nomad status")));
         }
-        for line in wrapped.into_iter().take(lines) {
-            writer.line(styled(line, message.state.style()));
-            lines -= 1;
-        }
+        lines.extend(own.into_iter().take(height));
     }
+    (lines, None)
 }
 
-fn rates(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    charts::rates(app, model, buffer, area);
-}
-
-fn latencies(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let inside = pane(buffer, area, "Latency, ms");
-    let wide = usize::from(inside.width).saturating_sub(29);
-    let slots = app.history.slots(model.now_ms, app.window_ms(), wide);
-    let now = app.history.sum(model.now_ms, CURRENT_WINDOW_MS);
-    let mut writer = LineWriter::new(buffer, inside);
-    let span = match wide {
-        0..8 => String::new(),
-        _ => format!("  p99, {}", humanize::short_duration(app.window_ms())),
+/// A finding and its next step, on one line if both fit.
+fn finding(message: &HealthMessage, width: usize) -> Vec<Line<'static>> {
+    let text = wrap(&format!("{} {}", message.state.symbol(), message.text), width, 2);
+    let mut lines: Vec<Line<'static>> =
+        text.into_iter().map(|line| styled(line, message.state.style()).into()).collect();
+    let step = match message.topic {
+        _ if message.hint.is_empty() => return lines,
+        Topic::Latency => format!("→ press 0, or {}", message.hint),
+        Topic::Disk(_) | Topic::DiskGrowth(_) => format!("→ press 9, or {}", message.hint),
+        _ => format!("→ {}", message.hint),
     };
-    writer.line(muted(format!("{:<7}{:>6}{:>7}{:>7}{span}", "", "p50", "p95", "p99")));
-    latency_line(&mut writer, "read", &now.read_counts, slots.iter().map(|slot| &slot.read_counts));
-    latency_line(&mut writer, "write", &now.write_counts, slots.iter().map(|slot| &slot.write_counts));
-    let rest = writer.rest();
-    if rest.height >= GRAPH_LINES {
-        charts::latency_lines(app, model, buffer, rest);
+    match lines.last_mut().filter(|last| last.width() + 2 + step.chars().count() <= width) {
+        Some(last) => last.push_span(format!("  {step}")),
+        None => lines.extend(
+            wrap(&step, width.saturating_sub(2), 2).into_iter().map(|line| Line::from(format!("  {line}"))),
+        ),
     }
-}
-
-/// Writes the current latency percentiles and a sparkline of p99.
-fn latency_line<'a>(
-    writer: &mut LineWriter<'_>,
-    what: &str,
-    now: &[u64],
-    slots: impl Iterator<Item = &'a Vec<u64>>,
-) {
-    let percentile = |permille| humanize::short_ms(FINE.percentile_us(now, permille));
-    let p99_history: Vec<_> =
-        slots.map(|counts| Some(FINE.percentile_us(counts, 990)).filter(|us| *us > 0)).collect();
-    writer.line(Line::from(vec![
-        styled(format!("{what:<7}"), STRONG),
-        plain(format!("{:>6}{:>7}{:>7}  ", percentile(500), percentile(950), percentile(990))),
-        styled(sparkline(&p99_history), Severity::Busy.style()),
-    ]));
-}
-
-fn migrations(_: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let count = model.in_progress().count();
-    let inside = pane(buffer, area, &format!("Migrations, {count} in progress"));
-    let mut writer = LineWriter::new(buffer, inside);
-    for migration in model.in_progress().take(usize::from(inside.height)) {
-        if writer.rows_left() == 1 && count > usize::from(inside.height) {
-            writer.line(muted(format!("and {} more: press 4", count + 1 - usize::from(inside.height))));
-        }
-        writer.line(migration_line(migration, usize::from(inside.width)));
-    }
-    let ended = model.migrations.iter().filter(|migration| migration.is_settled());
-    for migration in ended.take(usize::from(writer.rows_left())) {
-        let ago = humanize::short_duration(
-            model.now_ms.saturating_sub(migration.ended_at_ms.unwrap_or(model.now_ms)),
-        );
-        let ago = if migration.is_over() { format!("{ago} ago") } else { "just now".to_owned() };
-        writer.line(muted(format!(
-            "{} {} {ago}",
-            route(migration),
-            migration.state.word().replace('_', " ")
-        )));
-    }
-    if model.migrations.is_empty() {
-        writer.line(muted("none in the last day; nomad migrate --help"));
-    }
+    lines
 }
 
 /// One line for a migration: its shard and nodes, progress, rate and remaining time.
@@ -188,8 +143,11 @@ pub fn migration_line(migration: &MigrationView, width: usize) -> Line<'static> 
         (route(migration), format!(" {:>3}% {rate:<7} {left:>4}", done.min(total) * 100 / total.max(1)));
     let bar_width = width.saturating_sub(route.chars().count() + rest.chars().count() + 1).min(40);
     Line::from(vec![
-        plain(format!("{route} ")),
-        styled(bar(done, total, bar_width), Severity::Busy.style()),
+        plain(format!("{:<4} ", ShardId(migration.shard).to_string())),
+        node_id(migration.source),
+        plain("→"),
+        node_id(migration.target),
+        styled(format!(" {}", bar(done, total, bar_width)), node_style(migration.target)),
         plain(rest),
     ])
 }
@@ -201,82 +159,4 @@ pub fn route(migration: &MigrationView) -> String {
         NodeId(migration.source),
         NodeId(migration.target)
     )
-}
-
-fn jobs(model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let inside = pane(buffer, area, &format!("Jobs, {} unfinished: nomad job ls", model.jobs.len()));
-    let mut writer = LineWriter::new(buffer, inside);
-    for job in &model.jobs {
-        writer.line(job_line(job));
-    }
-}
-
-/// One line for a job. It has a bar only if the job knows how many keys to expect.
-fn job_line(job: &JobView) -> Line<'static> {
-    let is_halted = matches!(job.state, "paused" | "stopped");
-    let state = if is_halted || job.error.is_some() { Severity::Warning } else { Severity::Busy };
-    let bar = job.total.map(|total| bar(job.done, total, JOB_BAR_CELLS) + " ");
-    Line::from(vec![
-        styled(format!("{} {:<4} {:<8} ", state.symbol(), job.id, job.state), state.style()),
-        styled(bar.unwrap_or_default(), Severity::Busy.style()),
-        plain(job.progress()),
-        muted(format!("  {}", job.description)),
-    ])
-}
-
-/// The number of columns in the node pane.
-fn columns(width: u16) -> u16 {
-    (width / 76).max(1)
-}
-
-fn nodes(_: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let title = hottest_text(model)
-        .map_or("Nodes".to_owned(), |text| format!("Nodes ── {text}; press 7 for the grid"));
-    let inside = pane(buffer, area, &title);
-    let columns = columns(inside.width);
-    let areas = Layout::horizontal((0..columns).map(|_| Constraint::Fill(1))).split(inside);
-    let rows = model.nodes.len().div_ceil(usize::from(columns)).max(1);
-    let height = usize::from(inside.height);
-    for (area, nodes) in areas.iter().zip(model.nodes.chunks(rows)) {
-        let mut writer = LineWriter::new(buffer, *area);
-        for (at, node) in nodes.iter().enumerate() {
-            if at + 1 == height && nodes.len() > height {
-                writer.line(muted(format!("and {} more: press 5", nodes.len() - at)));
-            }
-            writer.line(node_line(node));
-        }
-    }
-}
-
-/// Names the hottest shard and its load.
-pub fn hottest_text(model: &ViewModel) -> Option<String> {
-    let shard = model.hottest_shard()?;
-    Some(format!(
-        "hottest: {}, {} ops/s",
-        ShardId(shard.view.id),
-        humanize::short_count(shard.operations_per_s)
-    ))
-}
-
-fn node_line(node: &NodeRow) -> Line<'static> {
-    let disk = match node.disk_used {
-        Some(percent) => format!("{} {percent:>3}%", bar(percent, 100, 6)),
-        None => " ".repeat(11),
-    };
-    let condition =
-        if node.view.state == NodeCondition::Up { String::new() } else { format!("  {}", node.view.state) };
-    // The spaces keep the columns aligned.
-    let replicas = counted(node.view.shown_replicas(), "replica ", "replicas");
-    let leaders = counted(node.view.leaders, "leader ", "leaders");
-    Line::from(vec![
-        styled(
-            format!("{} {:<4}", node.state.symbol(), NodeId(node.view.id).to_string()),
-            node.state.style(),
-        ),
-        muted("CPU "),
-        cpu_gauge(node, 6),
-        muted("  disk "),
-        plain(disk),
-        plain(format!("  {replicas:>12} {leaders:>11}{condition}")),
-    ])
 }

@@ -6,16 +6,17 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_view::humanize;
 use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};
 use ratatui::buffer::Buffer;
-use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::layout::Rect;
 use ratatui::style::Style;
 use ratatui::text::Span;
 
-use super::overview::{hottest_text, migration_line};
+use super::overview::migration_line;
 use super::shards::replica_list;
-use super::{cpu_style, muted, plain, state, styled};
+use super::summaries::hottest_text;
+use super::{load_text, muted, plain, state, styled};
 use crate::app::App;
 use crate::list::first_visible_row;
-use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
+use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle, node_style};
 use crate::widgets::{LineWriter, bar, fitted, pane};
 
 const ID_WIDTH: usize = 8;
@@ -25,29 +26,29 @@ const BAR_CELLS: usize = 6;
 const LOAD_WIDTH: usize = 7 + BAR_CELLS;
 const CELL_WIDTH: usize = 6;
 const HEADER_LINES: u16 = 3;
-const DETAIL_LINES: u16 = 5;
+/// CPU use from which a node is highlighted, in percent.
+const CPU_WARNING_PERCENT: u64 = 80;
 const LEGEND: &str = "◆ leader  ○ follower  ◌ learner  ○→ source  →◌ target  ✖ unavailable";
 
-pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let detail_lines = if app.pane == 0 && area.height > 2 * DETAIL_LINES { DETAIL_LINES } else { 0 };
-    let [table, below] =
-        Layout::vertical([Constraint::Fill(1), Constraint::Length(detail_lines)]).areas(area);
+pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, table: Rect, below: Rect) {
     let shards = app.shard_rows();
     let row = app.selected().unwrap_or(0);
     let leader = shards.get(row).and_then(|shard| shard.view.leader);
     let column = app.grid.column(&model.nodes, leader).unwrap_or(0);
-    let free = usize::from(area.width).saturating_sub(ID_WIDTH + LOAD_WIDTH);
+    let free = usize::from(table.width).saturating_sub(ID_WIDTH + LOAD_WIDTH);
     let columns = window(column, model.nodes.len(), free.saturating_sub(RANGE_WIDTH.start) / CELL_WIDTH);
     let rows = window(row, shards.len(), usize::from(table.height.saturating_sub(HEADER_LINES)));
     let grid = Grid {
+        model,
         nodes: &model.nodes[columns.clone()],
         selected_node: model.nodes.get(column).map(|node| node.view.id),
         range_width: (free - columns.len() * CELL_WIDTH).min(RANGE_WIDTH.end),
         peak: model.hottest_shard().map_or(0, |shard| shard.operations_per_s),
     };
     let mut writer = LineWriter::new(buffer, table);
+    let idle = if model.unknown().is_some() { "the load is unknown" } else { "no load" };
     writer.line(vec![
-        styled(hottest_text(model).map_or("no load".to_owned(), |text| text + " (H)"), STRONG),
+        styled(hottest_text(model).map_or(idle.to_owned(), |text| text + " (H)"), STRONG),
         position("rows", &rows, shards.len()),
         position("nodes", &columns, model.nodes.len()),
     ]);
@@ -75,29 +76,33 @@ fn position(what: &str, visible: &Range<usize>, count: usize) -> Span<'static> {
 
 /// What all visible rows share.
 struct Grid<'a> {
+    model: &'a ViewModel,
     nodes: &'a [NodeRow],
     selected_node: Option<u64>,
     range_width: usize,
-    /// The operations per second of the hottest shard.
+    /// The load of the hottest shard.
     peak: u64,
 }
 
 impl Grid<'_> {
     fn write_header(&self, writer: &mut LineWriter<'_>) {
         let range = fitted("RANGE", self.range_width);
-        let mut names = vec![muted(format!("{:ID_WIDTH$}{range}{:LOAD_WIDTH$}", " SHARD", " OPS/S"))];
+        let mut names = vec![muted(format!("{:ID_WIDTH$}{range}{:LOAD_WIDTH$}", " SHARD", "  LOAD"))];
         let width = ID_WIDTH + self.range_width + LOAD_WIDTH;
         let mut usage = vec![muted(format!("{:>width$}", "CPU"))];
         for node in self.nodes {
             let id = NodeId(node.view.id);
-            let style = if self.selected_node == Some(id.0) { SELECTED } else { STRONG };
+            let style =
+                node_style(id.0).patch(if self.selected_node == Some(id.0) { SELECTED } else { STRONG });
             names.push(match node.state {
                 Severity::Good => cell(&id.to_string(), style),
                 other => cell(&format!("{}{id}", other.symbol()), style.patch(other.style())),
             });
-            usage.push(match node.view.is_up() {
-                true => cell(&format!("{}%", node.cpu_percent()), cpu_style(node)),
-                false => cell("down", Severity::Bad.style()),
+            usage.push(match node.cpu_percent() {
+                _ if !node.view.is_up() => cell("down", Severity::Bad.style()),
+                _ if self.model.unknown().is_some() => cell("?", MUTED),
+                percent @ CPU_WARNING_PERCENT.. => cell(&format!("{percent}%"), Severity::Warning.style()),
+                percent => cell(&format!("{percent}%"), Style::new()),
             });
         }
         writer.line(names);
@@ -111,7 +116,7 @@ impl Grid<'_> {
         let mut spans = vec![
             styled(fitted(&format!("{marker}{}", ShardId(shard.view.id)), ID_WIDTH), style),
             styled(fitted(&shard.range, self.range_width), style),
-            plain(format!(" {:>5} ", humanize::short_count(rate))),
+            plain(format!(" {:>5} ", load_text(shard, self.model))),
             styled(bar(rate, self.peak, BAR_CELLS).replace('░', " "), heat.style()),
         ];
         for node in self.nodes {
@@ -134,9 +139,9 @@ fn replica_symbol(shard: &ShardRow, node: u64) -> (&'static str, Style) {
         (None, _) => ("·", MUTED),
         (Some(replica), _) if !replica.state.is_healthy() => ("✖", Severity::Bad.style()),
         (_, Some((from, _))) if from == node => (if is_leader { "◆→" } else { "○→" }, Severity::Busy.style()),
-        _ if is_leader => ("◆", Severity::Good.style()),
+        _ if is_leader => ("◆", node_style(node)),
         (Some(replica), _) if replica.role == "learner" => ("◌", Style::new()),
-        _ => ("○", Style::new()),
+        _ => ("○", node_style(node)),
     }
 }
 
@@ -151,10 +156,11 @@ fn details(model: &ViewModel, shard: &ShardRow, node: &NodeRow, buffer: &mut Buf
     }
     let led = model.shards.iter().filter(|shard| shard.view.leader == Some(node.view.id));
     let rate = humanize::short_count(led.map(|shard| shard.operations_per_s).sum::<u64>());
+    let load = if model.unknown().is_some() { "?" } else { &rate };
     writer.line(vec![
         state(node.state, &format!("{} {}", NodeId(node.view.id), node.view.state)),
         plain(format!(
-            "  leads {} with {rate} ops/s",
+            "  leads {} with load {load}",
             humanize::counted(node.view.leaders, "shard", "shards")
         )),
         muted("  (arrow keys select)"),

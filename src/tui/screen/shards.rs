@@ -9,36 +9,36 @@ use nodenomad_view::links::{LinkState, LinkView};
 use nodenomad_view::view_model::{ShardRow, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
-use ratatui::text::{Line, Span};
+use ratatui::text::Line;
 
-use super::{muted, plain, split, state, styled};
+use super::{load_text, muted, node_id, plain, state, styled};
 use crate::app::App;
 use crate::columns::SHARDS;
 use crate::grid;
-use crate::theme::{STRONG, Severity, SeverityStyle};
+use crate::theme::{STRONG, Severity, SeverityStyle, node_style};
 use crate::widgets::{LineWriter, pane};
 
-pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let (list, detail) = split(app, area);
+pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, list: Rect, detail: Rect) {
     let rows = app.shard_rows();
-    grid::draw(buffer, list, SHARDS, app.sorted(), app.selected(), rows.len(), |at| row(rows[at]));
+    grid::draw(buffer, list, SHARDS, app.sorted(), app.selected(), rows.len(), |at| row(rows[at], model));
     if let Some(shard) = app.selected_shard().filter(|_| detail.height > 0) {
         details(shard, model, buffer, detail);
     }
 }
 
-fn row(shard: &ShardRow) -> Vec<Span<'static>> {
+pub fn row(shard: &ShardRow, model: &ViewModel) -> Vec<Line<'static>> {
     let view = &shard.view;
-    vec![
+    let cells = [
         plain(ShardId(view.id).to_string()),
         plain(shard.range.clone()),
         plain(humanize::short_size(view.bytes)),
-        plain(view.leader.map_or("-".to_owned(), |node| NodeId(node).to_string())),
+        view.leader.map_or(plain("-"), node_id),
         plain(replica_list(shard)),
-        plain(humanize::short_count(shard.operations_per_s)),
+        plain(load_text(shard, model)),
         plain(humanize::short_ms(shard.p99_us)),
         state(shard.state, &shard.status),
-    ]
+    ];
+    cells.map(Line::from).into()
 }
 
 /// Formats the nodes that host a shard's replicas. Learners are in parentheses, and a migrating replica has
@@ -92,7 +92,10 @@ fn details(shard: &ShardRow, model: &ViewModel, buffer: &mut Buffer, area: Rect)
             matches!(replica.state, ReplicaState::Leader | ReplicaState::Follower | ReplicaState::Learner);
         let style = if is_healthy { Severity::Good } else { Severity::Bad }.style();
         writer.line(Line::from(vec![
-            styled(format!("{:<6}", NodeId(replica.node).to_string()), STRONG),
+            styled(
+                format!("{:<6}", NodeId(replica.node).to_string()),
+                node_style(replica.node).patch(STRONG),
+            ),
             plain(format!("{:<9}", replica.role)),
             styled(format!("{:<11}", replica.state), style),
             plain(format!(

@@ -5,6 +5,7 @@ use nodenomad_net::wire::{
     Event, EventKind, Link, LoadSample, MapReply, MigrationStatus, MonitorReply, NodeLoad, NodeStatus,
     RedisStatus, ReplicaStatus, ShardLoad,
 };
+use nodenomad_view::clients::{ClientList, ClientView};
 
 pub const NOW_MS: u64 = 1_800_000_000_000;
 const MIB: u64 = 1 << 20;
@@ -188,4 +189,34 @@ pub fn busy() -> (MapReply, MonitorReply) {
         event(3, EventKind::EventBack, 0, 5, 0),
     ];
     (map, response)
+}
+
+/// One client with costly scans, and nineteen light ones.
+pub fn clients() -> ClientList {
+    let scanner = ClientView {
+        user: "etl".to_owned(),
+        address: "10.0.1.9".to_owned(),
+        protocol: "redis".to_owned(),
+        requests_per_s: 42.0,
+        bytes_per_s: 4e7,
+        work: 1.62,
+        share: 0.81,
+        p99_us: 93_000,
+        in_progress: 4,
+        prefix: Some("events/".to_owned()),
+        ..ClientView::default()
+    };
+    let light = |n: usize| ClientView {
+        user: format!("web{n}"),
+        address: format!("10.0.2.{n}"),
+        protocol: ["native", "grpc"][n % 2].to_owned(),
+        requests_per_s: 900.0,
+        bytes_per_s: 2e5,
+        work: 0.02,
+        share: 0.01,
+        p99_us: 1_100,
+        prefix: Some(["user/", "cart/", "order/"][n % 3].to_owned()),
+        ..ClientView::default()
+    };
+    ClientList { clients: [scanner].into_iter().chain((1..20).map(light)).collect(), unknown: Vec::new() }
 }

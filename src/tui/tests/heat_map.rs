@@ -1,4 +1,4 @@
-//! Tests of the heat map and the ring.
+//! Tests of the heat map.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use tokio::time::Instant;
 
-use super::{app, cpu_time, fixtures, sample, standard_frames};
+use super::{app, cpu_time, fixtures, sample};
 use crate::app::{Event, Sample};
 use crate::draw::lines;
 use crate::heat_map::HeatMap;
@@ -75,14 +75,14 @@ fn hot_range_its_split_and_the_new_leader_are_visible_in_ascii() {
     let mut heat = HeatMap::default();
     let sampled = details(everything(), &[("cart/7", 0.05), ("user/005", 0.2), ("user/017", 0.4)]);
     record(&mut heat, 0..10, &[1000], &sampled);
-    let before = ["cart/ ", ">user/01 ", "user/01 - (last key): 600 ops/s", "about 60%", "100% of all n2"];
+    let before = ["cart/ ", ">user/01 ", "user/01 - (last key): load 600", "about 60%", "100% of all n2"];
     assert_shows(&ascii(&heat), &before);
     record(&mut heat, 10..20, &[400, 600], &sampled);
     let after = ["###|n3###", "s2 (leader n3)", "60% of all n3", "-30s", ". 1+  : 75+  * 150+  # 300+"];
     assert_shows(&ascii(&heat), &after);
     heat.step(-1);
     assert_eq!(heat.selected_shard(), Some(1));
-    assert_shows(&ascii(&heat), &["user/ - user/01: 200 ops/s"]);
+    assert_shows(&ascii(&heat), &["user/ - user/01: load 200"]);
     heat.follow_hottest();
     assert_eq!(heat.selected_shard(), Some(2));
 }
@@ -129,16 +129,6 @@ fn hot_shard_among_ten_thousand_has_its_own_row() {
     let begin = cpu_time::now();
     let frame = ascii(&heat);
     let took = cpu_time::now() - begin;
-    assert_shows(&frame, &["user/7776 - user/7777: 900 ops/s", "s7777"]);
+    assert_shows(&frame, &["user/7776 - user/7777: load 900", "s7777"]);
     assert!(took < Duration::from_millis(30), "{took:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn ring_is_visible_in_a_standard_terminal() {
-    for (nodes, shards) in [(3, 1), (100, 1000)] {
-        for frame in standard_frames(fixtures::healthy(nodes, shards), "2") {
-            assert_shows(&frame, &["┌ Ring", "◆ s1", "leader n2", "Replica distribution", "Key space"]);
-            assert_eq!(frame.contains("more nodes"), nodes == 100, "{frame}");
-        }
-    }
 }

@@ -4,7 +4,10 @@
 
 pub mod fixtures;
 mod heat_map;
+mod incidents;
 mod links;
+mod ring;
+mod timeline;
 mod view_model;
 mod operating;
 mod scale;
@@ -32,14 +35,18 @@ const STANDARD_SIZES: [(u16, u16); 2] = [(80, 24), (100, 30)];
 const EVERY: Duration = Duration::from_secs(1);
 
 fn app(allows_changes: bool) -> App {
-    let options =
-        Options { name: "prod".to_owned(), screen: Screen::Overview, allows_changes, interval: EVERY };
+    let options = Options {
+        name: "prod".to_owned(),
+        user: "ann".to_owned(),
+        screen: Screen::Overview,
+        allows_changes,
+        interval: EVERY,
+    };
     App::new(options, Instant::now())
 }
 
 fn sample((map, response): (MapReply, MonitorReply)) -> Box<Sample> {
-    let sample = Sample::new(Arc::new(map), response, StatusDetails::default());
-    Box::new(Sample { model: sample.model.with_events(&[]), ..sample })
+    Box::new(Sample::new(Arc::new(map), response, StatusDetails::default()))
 }
 
 fn deliver(app: &mut App, cluster: (MapReply, MonitorReply), now: Instant) {
@@ -50,6 +57,7 @@ fn populated_app(allows_changes: bool) -> App {
     let mut app = app(allows_changes);
     app.update(Event::Size(100, 30), Instant::now());
     deliver(&mut app, fixtures::busy(), Instant::now());
+    app.update(Event::Clients(Ok(fixtures::clients())), Instant::now());
     app
 }
 
@@ -66,9 +74,9 @@ fn frame(app: &App, (width, height): (u16, u16)) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn every_screen_at_every_size() {
-    for (n, screen) in Screen::ALL.into_iter().enumerate() {
+    for screen in Screen::ALL {
         let mut app = populated_app(false);
-        press(&mut app, &(n + 1).to_string());
+        press(&mut app, &screen.key().to_string());
         assert_eq!(app.screen, screen);
         let frames = SIZES.map(|size| format!("{}x{}\n{}", size.0, size.1, frame(&app, size)));
         insta::assert_snapshot!(screen.name().to_lowercase(), frames.join("\n"));
@@ -98,7 +106,7 @@ async fn screens_in_the_documentation_are_current() {
 async fn every_key_is_explained() {
     let mut app = populated_app(true);
     press(&mut app, "4?");
-    let help = frame(&app, (100, 40));
+    let help = frame(&app, (100, 50));
     for binding in keys::ALL {
         assert!(help.contains(binding.hint.description), "{}", binding.hint.description);
     }
@@ -108,7 +116,7 @@ async fn every_key_is_explained() {
 
 #[tokio::test(start_paused = true)]
 async fn the_help_fits_into_a_standard_terminal() {
-    for (screen, size) in (1..=9).flat_map(|screen| STANDARD_SIZES.map(|size| (screen, size))) {
+    for (screen, size) in (0..=9).flat_map(|screen| STANDARD_SIZES.map(|size| (screen, size))) {
         let mut app = populated_app(true);
         press(&mut app, &format!("{screen}?"));
         let help = frame(&app, size);
@@ -141,14 +149,25 @@ async fn nodes_show_background_work_as_shares_of_their_quota() {
     let mut app = app(false);
     app.update(Event::Response(Box::new(sample)), Instant::now());
     press(&mut app, "5");
-    let text = frame(&app, (120, 30)).split_whitespace().collect::<Vec<_>>().join(" ");
+    let text = frame(&app, (130, 30)).split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(text.contains("FLUSH COMPACT COPY MAINT") && text.contains(" 5% 12% 33% 0% n2"), "{text}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn events_are_drawn_once_without_migrations() {
-    for frame in standard_frames(fixtures::healthy(4, 1), "4") {
-        assert_eq!(frame.matches("Events in the last").count(), 1, "{frame}");
+async fn no_list_of_the_overview_has_an_empty_line() {
+    let mut idle = app(false);
+    deliver(&mut idle, fixtures::healthy(3, 1), Instant::now());
+    for (app, size) in [idle, populated_app(false)].iter().flat_map(|app| [(app, (80, 24)), (app, (160, 48))])
+    {
+        let text = frame(app, size);
+        let half = usize::from(size.0 / 2);
+        for (skip, first) in [(0, "╭ Clients"), (half, "╭ Nodes")] {
+            let column: Vec<String> =
+                text.lines().map(|line| line.chars().skip(skip).take(half).collect()).collect();
+            let lists =
+                &column[column.iter().position(|line| line.starts_with(first)).unwrap()..column.len() - 1];
+            assert!(lists.iter().all(|line| !line.trim_matches(['│', ' ']).is_empty()), "{text}");
+        }
     }
 }
 
@@ -196,10 +215,10 @@ async fn the_overview_shows_unfinished_jobs_with_their_progress() {
     for frame in STANDARD_SIZES.map(|size| frame(&app, size)) {
         for text in [
             "Jobs, 3 unfinished",
-            "▶ 5    running  ███░░░░░░░░░ undoing 250 of 1,000  undo job 1",
-            "▲ 3    stopped  7 changed  undo job 1",
-            "Migrations, 3 in progress",
-            "● n5",
+            "▶ 5   █",
+            "░ undoing 250 of 1,000",
+            "▲ 3   stopped 7 changed  undo job 1",
+            "Moves, 3 in progress",
         ] {
             assert!(frame.contains(text), "{text}\n{frame}");
         }
@@ -218,7 +237,7 @@ async fn long_health_messages_are_wrapped() {
 
 #[tokio::test(start_paused = true)]
 async fn one_of_a_kind_is_singular() {
-    let screens = [(3, "1", "1 leader "), (3, "2", "Key space: 1 shard ─"), (1, "1", "1 of 1 node up")];
+    let screens = [(3, "2", "Ring: 1 shard by data"), (1, "1", "1 of 1 node up")];
     for (nodes, keys, text) in screens {
         for frame in standard_frames(fixtures::healthy(nodes, 1), keys) {
             assert!(frame.contains(text), "{text}\n{frame}");
@@ -230,7 +249,9 @@ async fn one_of_a_kind_is_singular() {
 async fn live_frozen_and_stale_look_different() {
     let mut app = app(false);
     let head = |app: &App| frame(app, (80, 24)).lines().next().unwrap().to_owned();
-    assert!(head(&app).ends_with("connecting"));
+    assert!(
+        head(&app).starts_with("nomad top  prod  user ann  read-only ") && head(&app).ends_with("connecting")
+    );
     app.update(Event::Failed("no answer from 10.0.0.1:7300".to_owned()), Instant::now());
     assert!(frame(&app, (80, 24)).contains("No response yet: no answer from 10.0.0.1:7300"));
     deliver(&mut app, fixtures::healthy(3, 2), Instant::now());
@@ -323,7 +344,7 @@ async fn the_mouse_chooses_tabs_rows_and_columns() {
 #[tokio::test(start_paused = true)]
 async fn screens_render_in_ascii_without_colour() {
     let mut app = populated_app(false);
-    for n in 1..=9 {
+    for n in 0..=9 {
         press(&mut app, &n.to_string());
         let mut buffer = Buffer::empty(Rect::new(0, 0, 120, 40));
         draw(&app, &mut buffer);
@@ -416,7 +437,10 @@ proptest! {
                     app.update(Event::Size(width, height), now);
                 }
                 Step::Response(nodes, shards) => deliver(&mut app, fixtures::healthy(nodes, shards), now),
-                Step::Busy => deliver(&mut app, fixtures::busy(), now),
+                Step::Busy => {
+                    deliver(&mut app, fixtures::busy(), now);
+                    app.update(Event::Clients(Ok(fixtures::clients())), now);
+                }
                 Step::Failed => drop(app.update(Event::Failed("nobody".to_owned()), now)),
                 Step::Wait(seconds) => {
                     now += Duration::from_secs(seconds);
@@ -426,6 +450,7 @@ proptest! {
             frame(&app, size);
             if let Some(row) = app.selected() {
                 let rows = app.shard_rows().len().max(app.node_rows().len()).max(app.activity_rows().len());
+                let rows = rows.max(app.client_rows().len());
                 prop_assert!(row < rows);
             }
         }

@@ -54,7 +54,7 @@ fn the_grid_scrolls_to_the_hottest_shard_and_its_leader() {
     let mut app = app(false);
     deliver(&mut app, fixtures::healthy(40, 70), Instant::now());
     press(&mut app, "7");
-    assert_shows(&app, &["hottest: s70", "▸s70", "n31 up", "nodes 28–34/40", "9 Keys", "q quit"]);
+    assert_shows(&app, &["hottest: s70", "▸s70", "n31 up", "nodes 28–34/40", "0Clients", "q quit"]);
     press(&mut app, "lg");
     assert_shows(&app, &["▸s0", "n32 up"]);
     press(&mut app, "H");
@@ -228,7 +228,7 @@ fn a_user_who_cannot_monitor_browses_keys_and_runs_allowed_commands() {
         while let Some(event) = tasks.next().now_or_never() {
             send(&mut app, event);
         }
-        assert_shows(&app, &["┌ Keys", "enter run", if has_run { "│ran " } else { "--allow-changes" }]);
+        assert_shows(&app, &["╭ Keys", "enter run", if has_run { "│ran " } else { "--allow-changes" }]);
     }
 }
 

@@ -34,7 +34,7 @@ fn polls_and_frames_of_a_large_cluster() {
         let (_, took) = timed("poll: apply", || app.update(Event::Response(polled), Instant::now()));
         slowest = slowest.max(took);
     }
-    for keys in ["1", "2", "3", "4", "5", "6", "7", "8", "9", "3ss", "3/user\n", "7/user\n"] {
+    for keys in ["1", "2", "3", "4", "5", "6", "7", "8", "9", "0", "3ss", "3/user\n", "7/user\n"] {
         press(&mut app, keys);
         let (_, took) = timed(&format!("key and frame: {} {keys:?}", app.screen.name()), || {
             press(&mut app, "k");

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nodenomad_model::data::key::{Key, KeyError};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::reason::recognize;
+use nodenomad_model::reason::{is_denial, recognize};
 use nodenomad_model::shard::txn::TransactionName;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::Refusal;
@@ -41,8 +41,9 @@ pub enum Error {
     /// The operation conflicted with a concurrent write. Read the data again, then retry.
     #[error("write conflict{UNCHANGED}")]
     Conflict(#[source] Cause),
-    /// The user does not have permission for the operation, or the cluster rejected the certificate.
-    #[error("permission denied{UNCHANGED}")]
+    /// The user does not have permission for the operation, the cluster rejected the certificate, or the cluster's
+    /// state does not allow an administrative change.
+    #[error("{}{UNCHANGED}", describe_forbidden(.0))]
     Forbidden(#[source] Cause),
     /// The request is invalid.
     #[error("invalid request{UNCHANGED}")]
@@ -278,6 +279,13 @@ pub enum Cause {
         /// The key that was to be incremented.
         key: Bytes,
     },
+}
+
+fn describe_forbidden(cause: &Cause) -> &'static str {
+    match cause {
+        Cause::Failure { message, .. } if !is_denial(message) => "the cluster refused the request",
+        _ => "permission denied",
+    }
 }
 
 fn describe_unknown(cause: &Cause) -> &'static str {

@@ -30,6 +30,7 @@ pub enum Access {
     /// Explain why a user is allowed or denied an operation
     ///
     /// Exits with code 1 if the operation is denied.
+    #[command(add = crate::input::effect::ReadOnly)]
     Why {
         /// User to check, or - for yourself
         user: String,

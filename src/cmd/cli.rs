@@ -13,6 +13,7 @@ use crate::backup::Backup;
 use crate::bench::Bench;
 use crate::cert::Cert;
 use crate::class::Class;
+use crate::clients::Clients;
 use crate::cluster::global::Global;
 use crate::collections;
 use crate::completions::Completions;
@@ -23,6 +24,7 @@ use crate::debug::Debug;
 use crate::demo::Demo;
 use crate::doctor::Doctor;
 use crate::encryption::Encryption;
+use crate::events::Events;
 use crate::feed::Feed;
 use crate::graph::GraphCommand;
 use crate::health::Health;
@@ -91,14 +93,19 @@ pub enum Command {
     Demo(Demo),
     Up(Up),
     Serve(Box<Serve>),
+    #[command(add = crate::input::effect::ReadOnly)]
     Health(Health),
+    #[command(add = crate::input::effect::ReadOnly)]
     Status(Status),
     Top(Top),
     Console(Console),
+    #[command(add = crate::input::effect::ReadOnly)]
     Doctor(Doctor),
     #[command(subcommand)]
     Kv(Kv),
+    #[command(add = crate::input::effect::ReadOnly)]
     Range(Range),
+    #[command(add = crate::input::effect::ReadOnly)]
     Query(Query),
     #[command(subcommand)]
     Set(collections::Set),
@@ -134,9 +141,12 @@ pub enum Command {
     Migrate(Box<Migrate>),
     #[command(subcommand)]
     Node(Node),
+    #[command(add = crate::input::effect::ReadOnly)]
     Ring(Ring),
     #[command(subcommand)]
     Why(Why),
+    Clients(Clients),
+    Events(Events),
     #[command(subcommand)]
     Token(Token),
     #[command(subcommand)]
@@ -149,6 +159,7 @@ pub enum Command {
     Cert(Cert),
     #[command(subcommand)]
     Encryption(Encryption),
+    #[command(add = crate::input::effect::ReadOnly)]
     Audit(Audit),
     Login(Login),
     #[command(subcommand)]
@@ -159,13 +170,16 @@ pub enum Command {
     Config(Config),
     #[command(subcommand)]
     Class(Class),
+    #[command(add = crate::input::effect::ReadOnly)]
     Upgrade(Upgrade),
     #[command(subcommand)]
     Meta(Meta),
     #[command(subcommand)]
     Debug(Debug),
+    #[command(add = crate::input::effect::ReadOnly)]
     Completions(Completions),
     Man(Man),
+    #[command(add = crate::input::effect::ReadOnly)]
     Version(Version),
     Help(Help),
 }
@@ -227,6 +241,8 @@ impl Command {
             Command::Node(node) => node.run(global).await,
             Command::Ring(ring) => ring.run(global).await,
             Command::Why(why) => why.run(global).await,
+            Command::Clients(clients) => clients.run(global).await,
+            Command::Events(events) => events.run(global).await,
             Command::Token(token) => token.run(global).await,
             Command::User(user) => user.run(global).await,
             Command::Role(role) => role.run(global).await,

@@ -31,6 +31,7 @@ pub enum Set {
     /// Remove members, and print how many were removed
     Rem(Elements),
     /// Check for a member; the exit code is 1 if it is absent
+    #[command(add = crate::input::effect::ReadOnly)]
     Has {
         #[command(flatten)]
         read: Read,

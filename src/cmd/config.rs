@@ -39,6 +39,7 @@ pub enum Config {
         name: String,
     },
     /// List recent changes of settings, newest first
+    #[command(add = crate::input::effect::ReadOnly)]
     History {
         /// List only the changes of this setting
         name: Option<String>,

@@ -46,13 +46,16 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Debug, Subcommand)]
 pub enum Encryption {
     /// Print a new random key, and its ID on standard error
+    #[command(add = crate::input::effect::ReadOnly)]
     NewKey,
     /// Print the IDs of the keys in a key source, in order
+    #[command(add = crate::input::effect::ReadOnly)]
     KeyIds {
         #[command(flatten)]
         source: UnlockKeyArgs,
     },
     /// Show which key a data directory needs
+    #[command(add = crate::input::effect::ReadOnly)]
     Status {
         /// Data directory of a node on this machine
         #[arg(long, value_name = "DIR", env = "NODENOMAD_DATA", hide_env_values = true, value_parser = path_parser())]

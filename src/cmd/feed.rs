@@ -52,7 +52,7 @@ pub enum Feed {
         #[arg(long)]
         previous: bool,
         /// Leave the feed's position as it is
-        #[arg(long)]
+        #[arg(long, add = crate::input::effect::ReadOnly)]
         peek: bool,
         /// Exit after this many changes. Changes that share a timestamp are always printed together
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]

@@ -26,6 +26,7 @@ mod expelled;
 mod failover;
 mod faults;
 mod feed;
+mod findings;
 mod first_read;
 mod formation;
 mod field_expiry;

@@ -98,6 +98,22 @@ $ role rm shop
 > DELETE /roles/shop
 = 4 409
 
+$ clients limit ann 5 --for 1h
+> PUT /users/ann/limit {"requests_per_s":5,"duration_ms":3600000}
+= 0 204
+
+$ clients limit ann none
+> DELETE /users/ann/limit
+= 0 204
+
+$ clients limit nobody 5
+> PUT /users/nobody/limit {"requests_per_s":5}
+= 1 404
+
+$ clients disconnect ann --protocol redis
+> POST /clients/disconnect {"user":"ann","protocol":"redis"}
+= 0 200
+
 $ user revoke ann shop
 > POST /users/ann/roles {"revoke":["shop"]}
 = 0 200

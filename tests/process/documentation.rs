@@ -37,6 +37,7 @@ planned_pages! {
     consistency "consistency",
     console "console",
     deploy_monitoring "deploy/monitoring",
+    diagnosis "diagnosis",
     graphs "graphs",
     install "install",
     jobs "jobs",

@@ -216,9 +216,13 @@ fn commands_leave_an_entry_node_that_is_cut_off() {
         assert!(change.contains("after"), "{change}");
         assert_eq!(succeeds(&cluster, &format!("kv get w -e {all}")).text(), "after");
 
-        let doctor = run(&cluster, &format!("doctor -e {all}"));
+        let doctor = run(&cluster, &format!("doctor -e {}", addresses[1]));
         let doctor = doctor.text();
         assert!(doctor.contains("n1 cannot be reached") && !doctor.contains("no quorum"), "{doctor}");
+        // If the first tunnel enters at n1, that node responds to the probe before the client leaves it.
+        let doctor = run(&cluster, &format!("doctor -e {all}"));
+        let doctor = doctor.text();
+        assert!(doctor.starts_with("✖ n1 ") && !doctor.contains("no quorum"), "{doctor}");
         // Through this node alone, a lost quorum would look the same.
         let doctor = run(&cluster, &format!("doctor -e {}", addresses[0]));
         let doctor = doctor.text();

@@ -19,4 +19,5 @@ pub(super) mod batch_report;
 pub(super) mod multi_get;
 pub(super) mod versions;
 pub(super) mod checksum;
+pub(super) mod sizes;
 pub(super) mod expiry;

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::requests::trace_parent::TraceParent;
+use nodenomad_model::wire::ClientLoad;
 use nodenomad_net::wire::{
-    DebugReply, DebugRequest, Profile, ProfileQuery, RequestContext, SlowQuery, SlowRequest, debug_request,
-    reply, request,
+    DebugReply, DebugRequest, DisconnectRequest, Profile, ProfileQuery, RequestContext, SlowQuery,
+    SlowRequest, debug_request, reply, request,
 };
 
 use crate::error::Error;
@@ -30,10 +31,29 @@ impl Client {
     /// Returns the newest records of one member's slow-request log, oldest first.
     #[doc(hidden)]
     pub async fn slow_requests(&self, node: NodeId, query: SlowQuery) -> Result<Vec<SlowRequest>, Error> {
+        Ok(self.debug_as_reader(node, debug_request::Query::Slow(query)).await?.slow)
+    }
+
+    /// Returns the clients whose requests have recently entered the cluster at one member.
+    #[doc(hidden)]
+    pub async fn clients(&self, node: NodeId) -> Result<Vec<ClientLoad>, Error> {
+        Ok(self.debug_as_reader(node, debug_request::Query::Clients(true)).await?.clients)
+    }
+
+    /// Closes connections of clients to one member, and returns their number.
+    #[doc(hidden)]
+    pub async fn disconnect(&self, node: NodeId, order: DisconnectRequest) -> Result<u32, Error> {
+        let order = Box::new(DisconnectRequest { on_behalf_of: self.0.on_behalf_of(), ..order });
+        let retry = Retry::new(RetryKind::Once, self.0.timeout);
+        Ok(self.debug(retry, node, debug_request::Query::Disconnect(order)).await?.disconnected)
+    }
+
+    /// Names a gateway's caller to the member, whose response has only the keys that the caller is allowed to read.
+    async fn debug_as_reader(&self, node: NodeId, query: debug_request::Query) -> Result<DebugReply, Error> {
         let retry = Retry::new(RetryKind::Read, self.0.timeout);
         let reader = self.0.on_behalf_of().map(|caller| request::Extension::SlowLogReader(caller.user));
         let client = Client(Arc::new(self.0.with_extension(reader)), self.1);
-        Ok(client.debug(retry, node, debug_request::Query::Slow(query)).await?.slow)
+        client.debug(retry, node, query).await
     }
 
     /// Samples the call stacks of one member for `duration`.

@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[command(verbatim_doc_comment)]
 pub struct Log {
     /// Backup location: a folder that all nodes share, or s3://BUCKET/PREFIX
-    #[arg(value_name = "LOCATION")]
+    #[arg(value_name = "LOCATION", add = crate::input::effect::Mutating)]
     place: Option<String>,
 
     /// How long to retain logged changes, from 1h to 35d
@@ -45,7 +45,7 @@ pub struct Log {
     keep: Duration,
 
     /// Stop logging; the existing log is kept
-    #[arg(long, conflicts_with = "place")]
+    #[arg(long, conflicts_with = "place", add = crate::input::effect::Mutating)]
     off: bool,
 }
 

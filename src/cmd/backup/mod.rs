@@ -99,6 +99,7 @@ pub enum Backup {
         #[command(flatten)]
         which: BackupSelector,
     },
+    #[command(add = crate::input::effect::ReadOnly)]
     Check(check::Check),
     /// Rewrite a lost or altered nomad-backup.json
     ///
@@ -130,7 +131,9 @@ pub enum Backup {
         #[arg(long)]
         dry_run: bool,
     },
+    #[command(add = crate::input::effect::ReadOnly)]
     Schedule(Schedule),
+    #[command(add = crate::input::effect::ReadOnly)]
     Log(log::Log),
 }
 

@@ -28,7 +28,7 @@ use nodenomad_net::wire::BackupReply;
 #[command(verbatim_doc_comment)]
 pub struct Schedule {
     /// Backup location: a folder that all nodes share, or s3://BUCKET/PREFIX
-    #[arg(value_name = "LOCATION", requires = "every")]
+    #[arg(value_name = "LOCATION", requires = "every", add = crate::input::effect::Mutating)]
     place: Option<String>,
 
     /// Interval between backups
@@ -44,7 +44,7 @@ pub struct Schedule {
     limit: Option<u64>,
 
     /// Turn off scheduled backups
-    #[arg(long, conflicts_with = "place")]
+    #[arg(long, conflicts_with = "place", add = crate::input::effect::Mutating)]
     off: bool,
 }
 

@@ -39,6 +39,7 @@ pub enum Cert {
     ///
     /// The first is the cluster CA. The second is the gateway CA, for clients that lack Ed25519, such as browsers. Neither
     /// is secret. Save both in one file, for example for redis-cli --tls --cacert FILE.
+    #[command(add = crate::input::effect::ReadOnly)]
     Ca,
     /// Replace the cluster's certificate authority (CA)
     ///

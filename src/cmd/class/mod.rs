@@ -60,6 +60,7 @@ pub enum Class {
         change: ChangeArgs,
     },
     /// List the key ranges that have not been used for a long time, as candidates for the cold tier
+    #[command(add = crate::input::effect::ReadOnly)]
     Advise(advise::Advise),
 }
 

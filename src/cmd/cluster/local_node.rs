@@ -100,9 +100,8 @@ impl LocalNode {
     pub fn spawn(&mut self, args: &[&str], token: Option<&str>) -> Result<(), Failure> {
         assert!(self.child.is_none(), "the node is already running");
         let what = || format!("cannot start node {}", self.name);
-        let exe = std::env::current_exe().or_fail(what)?;
         let log = std::fs::OpenOptions::new().append(true).create(true).open(&self.log).or_fail(what)?;
-        let mut command = Command::new(exe);
+        let mut command = Command::new(crate::output::program_name::executable());
         command.arg("serve").arg("--data").arg(&self.data_dir);
         let http = format!("127.0.0.1:{}", self.http_port);
         command.args(["--listen", "127.0.0.1:0", "--http", &http, "--no-context", "--own-user-only"]);

@@ -59,7 +59,7 @@ pub struct ShowStats {
 #[derive(Debug, clap::Args)]
 pub struct Check {
     /// Rebuild incomplete edges, delete edges that lack a vertex, and finish interrupted deletions
-    #[arg(long)]
+    #[arg(long, add = crate::input::effect::Mutating)]
     repair: bool,
     #[command(flatten)]
     graph: GraphArg,

@@ -38,14 +38,22 @@ pub enum GraphCommand {
     Vertex(vertex::VertexCommand),
     #[command(subcommand)]
     Edge(edge::EdgeCommand),
+    #[command(add = crate::input::effect::ReadOnly)]
     Find(walk::Find),
+    #[command(add = crate::input::effect::ReadOnly)]
     Neighbors(walk::ListNeighbors),
+    #[command(add = crate::input::effect::ReadOnly)]
     Traverse(walk::Traverse),
+    #[command(add = crate::input::effect::ReadOnly)]
     Path(walk::ShortestPath),
+    #[command(add = crate::input::effect::ReadOnly)]
     Query(query::CypherQuery),
     Import(import::Import),
+    #[command(add = crate::input::effect::ReadOnly)]
     Export(export::Export),
+    #[command(add = crate::input::effect::ReadOnly)]
     Stats(lifecycle::ShowStats),
+    #[command(add = crate::input::effect::ReadOnly)]
     Check(lifecycle::Check),
     Drop(lifecycle::DropGraph),
 }

@@ -33,7 +33,7 @@ pub struct UnlockKeyArgs {
     pub encryption_key_file: Option<PathBuf>,
 
     /// Shell command that prints the key of an encrypted data directory
-    #[arg(long, value_name = "COMMAND", env = "NODENOMAD_ENCRYPTION_KEY_COMMAND", hide_env_values = true)]
+    #[arg(long, value_name = "COMMAND", env = "NODENOMAD_ENCRYPTION_KEY_COMMAND", hide_env_values = true, add = crate::input::effect::Mutating)]
     pub encryption_key_command: Option<String>,
 }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 use clap::Subcommand;
 
 use crate::cluster::global::Global;
+use crate::cluster::node_arg::NodeArg;
 use crate::cluster::session;
 use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;
@@ -52,11 +53,11 @@ pub struct Migrate {
 
     /// Target node, as shown by `node ls` [default: propose the emptiest node that can take the replica, and ask]
     #[arg(long, value_name = "NODE")]
-    to: Option<NodeId>,
+    to: Option<NodeArg>,
 
     /// Node whose replica is moved [default: the fullest node that has a replica]
     #[arg(long, value_name = "NODE")]
-    from: Option<NodeId>,
+    from: Option<NodeArg>,
 
     /// Migrate even if this needlessly puts two replicas in the same zone
     #[arg(long, requires = "to")]
@@ -92,13 +93,14 @@ enum MigrateCommand {
     },
     /// Show which replicas would move, without moving any
     #[command(group = clap::ArgGroup::new("what").required(true))]
+    #[command(add = crate::input::effect::ReadOnly)]
     Plan {
         /// Plan draining this node
         #[arg(long, value_name = "NODE", group = "what")]
-        drain: Option<NodeId>,
+        drain: Option<NodeArg>,
         /// Plan the remaining moves to this newly joined node
         #[arg(long, value_name = "NODE", group = "what")]
-        join: Option<NodeId>,
+        join: Option<NodeArg>,
         /// Plan rebalancing all nodes
         #[arg(long, group = "what")]
         rebalance: bool,
@@ -107,10 +109,10 @@ enum MigrateCommand {
         shard: Option<ShardId>,
         /// With --shard: the target node [default: the emptiest node that can take the replica]
         #[arg(long, value_name = "NODE", requires = "shard")]
-        to: Option<NodeId>,
+        to: Option<NodeArg>,
         /// With --shard: the node whose replica is moved [default: the fullest node that has a replica]
         #[arg(long, value_name = "NODE", requires = "shard")]
-        from: Option<NodeId>,
+        from: Option<NodeArg>,
     },
     /// Execute a saved plan
     ///
@@ -119,6 +121,7 @@ enum MigrateCommand {
     /// Once started, the work continues even if this command exits or the whole cluster restarts.
     Apply(apply::Apply),
     /// List running and finished plans, oldest first
+    #[command(add = crate::input::effect::ReadOnly)]
     Plans,
     /// Stop a plan; migrations that have started will finish
     Stop {
@@ -171,9 +174,10 @@ impl Migrate {
             }
             Some(MigrateCommand::Plan { drain, join, rebalance: _, shard, to, from }) => {
                 let event = match (drain, join, shard) {
-                    (Some(node), ..) => Event::Drain(node),
-                    (_, Some(node), _) => Event::Join(node),
+                    (Some(node), ..) => Event::Drain(node.id(&client).await?),
+                    (_, Some(node), _) => Event::Join(node.id(&client).await?),
                     (.., Some(shard)) => {
+                        let from = NodeArg::optional(from, &client).await?;
                         // A proposed target needs no force, with which the plan could choose another source.
                         let force = to.is_some();
                         let to = target_or_proposal(&ui, &client, shard, from, to).await?;
@@ -230,15 +234,16 @@ impl Migrate {
     async fn start(self, client: &Client, global: &Global) -> CommandResult {
         let shard = self.shard.ok_or_else(|| Failure::usage("--shard is required"))?;
         let ui = global.ui();
-        let to = target_or_proposal(&ui, client, shard, self.from, self.to).await?;
+        let from = NodeArg::optional(self.from, client).await?;
+        let to = target_or_proposal(&ui, client, shard, from, self.to.clone()).await?;
         if self.to.is_none() && !ui.confirm(&format!("Move {shard} to {to}?"))? {
             return Ok(Exit::No);
         }
-        let one = Move { shard, from: self.from, to, force: self.force };
+        let one = Move { shard, from, to, force: self.force };
         let view = ui.warned(
             migrations::start(client, one, self.keep_p99.map_or(0, |keep| keep.as_micros() as u64)).await?,
         );
-        if self.from.is_none() {
+        if from.is_none() {
             let from = NodeId(view.source);
             ui.note(&format!(
                 "moving the replica on {from}, the fullest node that has one (use --from to choose)"
@@ -264,10 +269,10 @@ async fn target_or_proposal(
     client: &Client,
     shard: ShardId,
     from: Option<NodeId>,
-    to: Option<NodeId>,
+    to: Option<NodeArg>,
 ) -> Result<NodeId, Failure> {
     if let Some(to) = to {
-        return Ok(to);
+        return to.id(client).await;
     }
     let proposal = migrations::propose_target(client, shard, from).await?;
     ui.note(&format!("{} (use --to to choose)", proposal.summary));

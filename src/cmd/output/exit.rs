@@ -16,7 +16,7 @@ pub enum Exit {
     Usage = 2,
     /// No node could be reached, the request timed out, or a disk is full. Nothing changed.
     Unreachable = 3,
-    /// Permission denied. Nothing changed.
+    /// Permission denied, or the change is unsafe in the cluster's state. Nothing changed.
     Forbidden = 4,
     /// A concurrent change conflicted with the request, and a retry may succeed. Nothing changed.
     Conflict = 5,
@@ -36,7 +36,7 @@ pub const DESCRIPTIONS: [(Exit, &str); 10] = [
     (Exit::No, "negative result: absent key, failed condition, unhealthy"),
     (Exit::Usage, "invalid usage; nothing changed"),
     (Exit::Unreachable, "unreachable, timed out or disk full; nothing changed"),
-    (Exit::Forbidden, "permission denied; nothing changed"),
+    (Exit::Forbidden, "permission denied, or refused for safety; nothing changed"),
     (Exit::Conflict, "conflict, try again; nothing changed"),
     (Exit::Unknown, "outcome unknown: the change may or may not have been applied"),
     (Exit::Damaged, "damaged data"),

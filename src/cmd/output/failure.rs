@@ -190,6 +190,9 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
         }
         // After a write with an unknown outcome, checking that write comes first.
         (client::Error::Forbidden(cause), _) if cause.is_refused_identity() => Some(LOGIN_HINT),
+        (client::Error::TimedOut(_), Some(Reason::RateLimited)) => {
+            Some("send fewer requests, or ask an operator to raise the limit")
+        }
         (client::Error::Invalid(_), Some(Reason::OlderRelease)) => Some(UPGRADE_HINT),
         (client::Error::Invalid(client::Cause::OldCluster { .. }), _) => Some(OLD_CLUSTER_HINT),
         (client::Error::Invalid(_), Some(Reason::MemoryTier)) => {
@@ -210,6 +213,11 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
             "-c with a context for that cluster (DIR/admin.toml on its first node), or -e with another \
                  endpoint",
         ),
+        (client::Error::Forbidden(client::Cause::Failure { message, .. }), _)
+            if !reason::is_denial(message) =>
+        {
+            Some("resolve the reported cause, then retry")
+        }
         (client::Error::NotFound(_), _) => Some("use a name that the `ls` subcommand lists"),
         (client::Error::Full(_), Some(Reason::ClassFull)) => {
             Some("delete keys with nomad kv del, or raise max with nomad class set")

@@ -53,6 +53,11 @@ pub fn set_cluster(description: String) {
     *CLUSTER.lock() = Some(description);
 }
 
+/// Returns the text that names this cluster at the start of a prompt.
+pub fn cluster_label() -> String {
+    CLUSTER.lock().as_ref().map(|cluster| format!("[{cluster}] ")).unwrap_or_default()
+}
+
 /// Prints a command's results, notes and prompts.
 #[derive(Clone, Debug)]
 pub struct Ui {
@@ -262,7 +267,7 @@ impl Ui {
         if self.yes {
             return Ok(true);
         }
-        let cluster = CLUSTER.lock().as_ref().map(|cluster| format!("[{cluster}] ")).unwrap_or_default();
+        let cluster = cluster_label();
         if !self.is_interactive() {
             return Err(Failure::usage(format!("confirmation required: {cluster}{question}"))
                 .because("cannot prompt without a terminal")

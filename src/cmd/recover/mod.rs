@@ -40,6 +40,7 @@ use crate::output::progress::{Progress, Unit};
 #[derive(Debug, Subcommand)]
 pub enum Recover {
     /// Show which data survives and which may be missing
+    #[command(add = crate::input::effect::ReadOnly)]
     Plan(SurvivorDirs),
     /// Write the surviving data as a backup
     ///
@@ -65,6 +66,7 @@ pub enum Recover {
     /// Writes after the earliest snapshot may be lost. Do not use it if only some disks were restored.
     Snapshots(SurvivorDirs),
     /// List the losses that recoveries and unfinished restores have left, with the commands that resolve them
+    #[command(add = crate::input::effect::ReadOnly)]
     Status,
     /// Accept a loss, so that the cluster counts as healthy again
     Accept {

@@ -63,6 +63,7 @@ pub enum Schema {
     ///   nomad schema diff person.json
     ///   nomad schema diff person 1 3
     #[command(verbatim_doc_comment)]
+    #[command(add = crate::input::effect::ReadOnly)]
     Diff {
         /// A schema file; with OLD, the name of a schema
         #[arg(value_name = "FILE|NAME")]
@@ -89,6 +90,7 @@ pub enum Schema {
         name: Option<String>,
     },
     /// Validate all rows and compare the indexes with them; exit code 1 if a problem is found
+    #[command(add = crate::input::effect::ReadOnly)]
     Check {
         /// Name of the schema
         name: String,

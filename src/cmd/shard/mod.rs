@@ -13,8 +13,8 @@ use nodenomad_view::metadata;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
-use crate::cluster::poll;
 use crate::cluster::node_arg::NodeArg;
+use crate::cluster::poll;
 use crate::cluster::session::{self, Layout, shards};
 use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;

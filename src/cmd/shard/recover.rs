@@ -2,13 +2,14 @@
 
 use serde::Serialize;
 
+use crate::cluster::node_arg::NodeArg;
 use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
 use crate::output::ui::Ui;
 use crate::output::{format, table};
 use nodenomad_admin::recovery::{self, Bounds, Plan, ShardPlan};
 use nodenomad_client::Client;
-use nodenomad_model::id::{NodeId, ShardId, format_nodes};
+use nodenomad_model::id::{ShardId, format_nodes};
 use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
 
@@ -27,9 +28,9 @@ pub struct Recover {
     shards: Vec<ShardId>,
     /// The nodes that are destroyed and will never run again
     #[arg(long, value_name = "NODE", num_args = 1..)]
-    lost: Vec<NodeId>,
+    lost: Vec<NodeArg>,
     /// Recover the shards, after a confirmation
-    #[arg(long)]
+    #[arg(long, add = crate::input::effect::Mutating)]
     apply: bool,
     /// Proceed although the plan has missing or discarded key ranges
     #[arg(long)]
@@ -46,7 +47,7 @@ struct RecoveryView<'a> {
 
 impl Recover {
     pub async fn run(self, ui: &Ui, client: &Client) -> CommandResult {
-        let plan = recovery::plan(client, &self.shards, &self.lost).await?;
+        let plan = recovery::plan(client, &self.shards, &NodeArg::ids(&self.lost, client).await?).await?;
         if !self.apply {
             ui.show(&RecoveryView { plan: &plan, applied: false }, || page(&plan, ui), || plan.shard_list())?;
             let accept = if plan.check_missing(false).is_err() { " --accept-missing" } else { "" };

@@ -35,6 +35,7 @@ pub enum Txn {
     Del(operations::Del),
     Incr(operations::Incr),
     Add(operations::Add),
+    #[command(add = crate::input::effect::ReadOnly)]
     Range(operations::Range),
     Commit(end::Commit),
     Rollback(end::Rollback),

@@ -182,8 +182,7 @@ impl<'a> Controls<'a> {
 
 /// Runs a `nomad` subcommand quietly. Returns its stderr as the error if it fails.
 async fn run_subcommand(context: &PathBuf, args: &[&str]) -> Result<(), String> {
-    let exe = std::env::current_exe().map_err(|error| error.to_string())?;
-    let mut command = Command::new(exe);
+    let mut command = Command::new(crate::output::program_name::executable());
     local_node::remove_nomad_env(&mut command);
     command.arg("-c").arg(context).args(["--yes", "--quiet", "--timeout", "60s"]).args(args);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;

@@ -40,7 +40,7 @@ pub struct DisposableDir {
 impl DisposableDir {
     pub async fn create() -> Result<DisposableDir, Failure> {
         let what = || "cannot start the process that deletes the temporary directory".to_owned();
-        let mut command = Command::new(std::env::current_exe().or_fail(what)?);
+        let mut command = Command::new(crate::output::program_name::executable());
         remove_nomad_env(&mut command);
         // In its own process group, the janitor survives a signal to the group of the test program.
         command.args(["up", "--janitor"]).process_group(0);

@@ -58,6 +58,8 @@ mod access;
 mod audit;
 mod backups;
 mod slow_requests;
+mod clients;
+mod sizes;
 mod history;
 mod messages;
 mod service;
@@ -111,6 +113,7 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(health::get))
         .routes(routes!(monitor::get))
         .routes(routes!(why::get))
+        .routes(routes!(sizes::get))
         .routes(routes!(metadata::get_ring))
         .routes(routes!(metadata::get_records))
         .routes(routes!(nodes::get_all))
@@ -147,6 +150,9 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(backups::get))
         .routes(routes!(backups::get_schedule))
         .routes(routes!(slow_requests::get))
+        .routes(routes!(clients::get_all))
+        .routes(routes!(clients::post_disconnect))
+        .routes(routes!(clients::put_limit, clients::delete_limit))
 }
 
 fn access_routes() -> OpenApiRouter {

@@ -57,8 +57,8 @@ pub fn routes() -> Router {
 
 async fn status(call: Call, _: proto::StatusRequest) -> Result<proto::StatusResponse, Problem> {
     let state = STATE.get();
-    let seen = state.observer.observe(&call).await?;
-    Ok(health::summarize(&call, &state, &seen).await.into_proto())
+    let mut seen = state.observer.observe(&call).await?;
+    Ok(health::summarize(&call, &state, &mut seen).await.into_proto())
 }
 
 async fn poll(call: Call, request: proto::MonitorRequest) -> Result<proto::MonitorResponse, Problem> {

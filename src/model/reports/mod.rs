@@ -5,6 +5,7 @@ pub mod state;
 pub mod can_stop;
 pub mod why;
 pub mod latency;
+pub mod client_table;
 pub mod load_history;
 pub mod capacity;
 pub mod timeline;

@@ -74,6 +74,8 @@ pub fn operation(body: &request::Body) -> usize {
         request::Body::Digest(_) => 5,
         request::Body::Admin(_) => 6,
         request::Body::Monitor(_) | request::Body::History(_) | request::Body::Debug(_) => 7,
+        // Measuring is slow by design, and must not raise the latency of reads.
+        request::Body::Sizes(_) => 7,
         request::Body::Fresh(_) => 8,
         request::Body::Commit(_) | request::Body::Outbox(_) => 9,
         request::Body::Outcome(_) => 10,

@@ -111,6 +111,7 @@ impl NodeRequestHandler {
             request::Body::Get(get) if needs_leader(get.options) => reads(get.shard),
             request::Body::Range(range) if needs_leader(range.options) => reads(range.shard),
             request::Body::Scan(_) => Some(self.admission.scans.clone()),
+            request::Body::Sizes(req) if !req.of_disk => Some(self.admission.scans.clone()),
             request::Body::Checksum(checksum) => reads(checksum.shard),
             request::Body::Versions(versions) => reads(versions.shard),
             request::Body::Commit(_) => Some(self.admission.commits.clone()),

@@ -93,6 +93,10 @@ impl NodeRequestHandler {
         if let Err(refusal) = self.authorize_client(from, id, &request.body) {
             return self.reply(Err(refusal));
         }
+        let counted = match self.begin_native(from, &request, bytes) {
+            Ok(counted) => counted,
+            Err(refusal) => return self.reply(Err(refusal)),
+        };
         if let Err(redirect) = self.check_classes_known(envelope.map_version, &request.body) {
             return self.reply(Err(redirect));
         }
@@ -165,6 +169,7 @@ impl NodeRequestHandler {
         if let Some(summary) = summary {
             self.record_if_slow((from, &context), summary, (timeline, end), &result);
         }
+        self.end_native(counted, &result);
         self.complete_reply(result, pending)
     }
 
@@ -324,7 +329,7 @@ impl NodeRequestHandler {
             request::Body::Memory(req) => boxed(move || self.memory_request(req)),
             request::Body::Tier(req) => boxed(move || self.change_tier(req)),
             request::Body::Map(map) => boxed(move || self.map(map)),
-            request::Body::Status(status) => boxed(move || self.status(status.cluster, needs_quorum)),
+            request::Body::Status(status) => boxed(move || self.status(from, status.cluster, needs_quorum)),
             request::Body::Digest(digest) => boxed(move || self.digest(ShardId(digest.shard))),
             request::Body::Admin(admin) => boxed(move || self.serve_admin(call, admin, job, restored)),
             request::Body::Outbox(req) => boxed(move || self.serve_outbox(from, id, *req)),
@@ -347,6 +352,7 @@ impl NodeRequestHandler {
             request::Body::Versions(req) => boxed(move || self.versions(req)),
             request::Body::Scan(req) => boxed(move || self.scan(req)),
             request::Body::Checksum(req) => boxed(move || self.checksum(req)),
+            request::Body::Sizes(req) => boxed(move || self.sizes(req)),
             request::Body::Debug(req) => {
                 boxed(move || async move { self.debug(from, id, req, reader.as_deref()).await })
             }
@@ -397,11 +403,23 @@ impl NodeRequestHandler {
         }
     }
 
-    async fn status(&self, cluster: bool, needs_quorum: bool) -> HandlerResult {
+    /// The `monitor` permission is enough to learn of old locks and conflicts, but not the names of their keys.
+    fn contention(&self, caller: &Peer) -> Option<wire::TransactionContention> {
+        let mut found = self.transactions.problems()?;
+        for key in found.old_locks.iter_mut().map(|lock| &mut lock.home).chain([&mut found.key]) {
+            let get = wire::Get { key: key.clone(), ..wire::Get::default() };
+            if self.check_request(caller, &request::Body::Get(get)).is_err() {
+                key.clear();
+            }
+        }
+        Some(found)
+    }
+
+    async fn status(&self, from: &dyn Connection, cluster: bool, needs_quorum: bool) -> HandlerResult {
         let now = self.clock.peek().0;
         if !cluster {
             let own = wire::NodeStatus {
-                transactions: self.transactions.problems(),
+                transactions: self.contention(from.peer()),
                 clients: self.recent_clients.unknown(&self.view.current().access),
                 links: self.reports.all_links(),
                 ..self.reports.own_status()
@@ -409,12 +427,17 @@ impl NodeRequestHandler {
             return Ok(reply::Body::Status(wire::StatusReply { nodes: vec![own], now }));
         }
         let term = Box::pin(self.await_reports(needs_quorum)).await?;
+        Ok(reply::Body::Status(wire::StatusReply { nodes: self.current_reports(term), now }))
+    }
+
+    /// The members' last reports, with this node's current state instead of its own.
+    pub(super) fn current_reports(&self, term: u64) -> Vec<wire::NodeStatus> {
         let own = self.reports.own_status();
         let mut nodes = self.reports.all(term);
         nodes.retain(|node| node.node != own.node);
         nodes.push(own);
         nodes.sort_by_key(|node| node.node);
-        Ok(reply::Body::Status(wire::StatusReply { nodes, now }))
+        nodes
     }
 
     /// Returns this node's term as the meta leader, once its reports describe the cluster. An isolated leader would show
@@ -508,6 +531,7 @@ fn shard_of(body: &request::Body) -> ShardId {
         request::Body::Versions(req) => ShardId(req.shard),
         request::Body::Scan(req) => ShardId(req.shard),
         request::Body::Checksum(req) => ShardId(req.shard),
+        request::Body::Sizes(req) => ShardId(req.shard),
         request::Body::Map(_)
         | request::Body::Status(_)
         | request::Body::Admin(_)

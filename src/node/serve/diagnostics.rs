@@ -141,20 +141,23 @@ impl NodeRequestHandler {
         request: DebugRequest,
         gateway_user: Option<&str>,
     ) -> HandlerResult {
-        let reply = match request.query.ok_or_else(|| invalid("the debug request has no query"))? {
-            debug_request::Query::Slow(query) => {
-                let reader = match from.peer() {
-                    Peer::Client(name) => Some(name.as_str()),
-                    Peer::Node(_) => gateway_user,
-                    Peer::Stranger => None,
-                };
-                DebugReply { slow: self.slow_requests(reader, &query), profile: None }
+        let reader = match from.peer() {
+            Peer::Client(name) => Some(name.as_str()),
+            Peer::Node(_) => gateway_user,
+            Peer::Stranger => None,
+        };
+        let mut reply = DebugReply::default();
+        match request.query.ok_or_else(|| invalid("the debug request has no query"))? {
+            debug_request::Query::Slow(query) => reply.slow = self.slow_requests(reader, &query),
+            debug_request::Query::Clients(_) => reply.clients = self.recent_load(reader),
+            debug_request::Query::Disconnect(order) => {
+                reply.disconnected = self.disconnect(from, id, *order)?;
             }
             debug_request::Query::Profile(query) => {
                 let duration = Duration::from_millis(query.duration_ms.into());
-                DebugReply { slow: Vec::new(), profile: Some(self.profile(from, id, duration).await?) }
+                reply.profile = Some(self.profile(from, id, duration).await?);
             }
-        };
+        }
         Ok(reply::Body::Debug(reply))
     }
 

@@ -36,6 +36,7 @@ mod acknowledgment;
 mod access;
 mod scrub;
 mod outbox;
+mod client_control;
 mod diagnostics;
 mod clients;
 mod channels;
@@ -77,6 +78,7 @@ use nodenomad_store::MemoryBudget;
 use prost::Message;
 use tokio::sync::{Semaphore, watch};
 
+use super::counters::client_activity::ClientActivity;
 use super::counters::request_metrics::{RequestMetrics, code_name};
 use super::counters::slow_log::SlowLog;
 use super::features::audit::{AuditCaller, AuditLog, AuditOutcome};
@@ -118,6 +120,7 @@ pub struct NodeRequestHandler {
     pub limiter: Arc<RequestLimiter>,
     pub admission: Admission,
     pub slow_log: Arc<SlowLog>,
+    pub clients: Arc<ClientActivity>,
     /// Why this node refuses all clients, once it has found that its data directory is an outdated copy.
     pub outdated: OnceLock<String>,
     /// When the node started to serve, unless this is the first start of its data directory.

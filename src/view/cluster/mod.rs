@@ -245,7 +245,8 @@ impl<'a> Cluster<'a> {
         let counts = ReplicaCounts::of(shards);
         let present = self.map.nodes.iter().filter(|node| node.state != NodeState::Left.name());
         let names = super::node_names::all(self.map);
-        let mut nodes: Vec<NodeView> = present.map(|node| self.node(node, &names[&node.node], &counts)).collect();
+        let mut nodes: Vec<NodeView> =
+            present.map(|node| self.node(node, &names[&node.node], &counts)).collect();
         nodes.sort_by_key(|node| node.id);
         nodes
     }

@@ -46,6 +46,12 @@ pub fn rows() -> Vec<Row> {
         ("rows per page of results", serve::PAGE_MAX_ROWS.to_string(), "the result is paginated", PAGINATION),
         ("bytes per page of results", bytes(serve::PAGE_MAX_BYTES), "the result is paginated", PAGINATION),
         (
+            "folders and keys that `nomad kv du` measures per shard",
+            format!("the first {0}, and up to {0} large ones", nodenomad_store::SIZE_NAMES_MAX),
+            "the others are summed up",
+            "node::store::tests::read_path::sizes::a_large_folder_is_found_behind_many_small_ones",
+        ),
+        (
             "how far a timestamp may be ahead of a node's clock",
             ms(CLOCK_BOUND_MS),
             "the message that carries it is rejected",

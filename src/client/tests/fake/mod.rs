@@ -357,6 +357,7 @@ impl ClusterState {
             | request::Body::Checksum(_)
             | request::Body::History(_)
             | request::Body::Debug(_)
+            | request::Body::Sizes(_)
             | request::Body::Audit(_) => {
                 return reply::Body::Failure(failure(FailureCode::FailureNotYet));
             }
@@ -416,6 +417,7 @@ impl ClusterState {
             | request::Body::Checksum(_)
             | request::Body::History(_)
             | request::Body::Debug(_)
+            | request::Body::Sizes(_)
             | request::Body::Audit(_) => unreachable!("answered above"),
         }
     }

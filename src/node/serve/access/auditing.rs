@@ -196,6 +196,7 @@ fn describe_request(req: &request::Body) -> String {
         | Body::Scan(_)
         | Body::Checksum(_)
         | Body::Fresh(_) => "read keys",
+        Body::Sizes(_) => "measure keys or a disk",
         Body::Write(_) => "write keys",
         Body::Outbox(_) => "use the outbox",
         Body::Memory(_) => "read or write keys",
@@ -369,6 +370,11 @@ fn describe_access(req: &AccessRequest) -> Option<String> {
         Body::UserTokenNew(new) => format!("create a token for {}", new.user),
         Body::PasswordSet(set) => format!("set the password of {}", set.user),
         Body::WorkAssign(assign) => format!("make {:.64} the owner of {:.80}", assign.user, assign.work),
+        Body::UserLimit(set) => match (set.requests_per_s, set.duration_ms.div_ceil(1000)) {
+            (0, _) => format!("lift the rate limit of {:.64}", set.user),
+            (rate, 0) => format!("limit {:.64} to {rate}/s", set.user),
+            (rate, seconds) => format!("limit {:.64} to {rate}/s for {seconds} s", set.user),
+        },
         Body::LoginEnd(end) => format!("end a login of {:.64}", end.credential),
         Body::Rescue(_) => "obtain an administrator certificate with the key of this node".to_owned(),
         Body::Authority(order) => match order.order() {

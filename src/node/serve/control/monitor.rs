@@ -30,7 +30,7 @@ impl NodeRequestHandler {
         // more useful than an error.
         let _ = Box::pin(self.controller.sync_view()).await;
         let (mut nodes, loads) =
-            (self.reports.all(term), self.reports.traffic(term, |traffic| traffic.loads()));
+            (self.current_reports(term), self.reports.traffic(term, |traffic| traffic.loads()));
         let to_failure = |error| self.admin_failure(error);
         let migrations = self.controller.migration_list().map_err(to_failure)?.migrations;
         let is_verifying =

@@ -8,6 +8,7 @@ pub(super) mod reads;
 pub(super) mod writes;
 pub(super) mod shared_gets;
 pub(super) mod scan;
+pub(super) mod sizes;
 pub mod catalog;
 pub(super) mod origins;
 pub(super) mod feed;

@@ -142,7 +142,9 @@ impl NodeRequestHandler {
 fn is_diagnostic(body: &request::Body) -> bool {
     match body {
         request::Body::Map(_) | request::Body::Status(_) | request::Body::History(_) => true,
-        request::Body::Debug(req) => matches!(req.query, Some(debug_request::Query::Slow(_))),
+        request::Body::Debug(req) => {
+            matches!(req.query, Some(debug_request::Query::Slow(_) | debug_request::Query::Clients(_)))
+        }
         _ => false,
     }
 }
@@ -293,6 +295,8 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
             req.ranges.iter().try_for_each(|it| range_read_permission(&it.start, &it.end, check))
         }
         Body::Checksum(req) => range_read_permission(&req.start, &req.end, check),
+        Body::Sizes(req) if req.of_disk => check(RequiredPermission::Cluster(Verb::Monitor)),
+        Body::Sizes(req) => range_read_permission(&req.start, &req.end, check),
         Body::Write(write) => {
             let operations = write.write.iter().flat_map(|write| &write.operations);
             operation_permissions(operations, check)
@@ -325,8 +329,8 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
         }
         Body::Audit(_) => check(RequiredPermission::Cluster(Verb::Access)),
         Body::Debug(req) => check(RequiredPermission::Cluster(match req.query {
-            Some(debug_request::Query::Profile(_)) => Verb::Operate,
-            Some(debug_request::Query::Slow(_)) | None => Verb::Monitor,
+            Some(debug_request::Query::Profile(_) | debug_request::Query::Disconnect(_)) => Verb::Operate,
+            Some(debug_request::Query::Slow(_) | debug_request::Query::Clients(_)) | None => Verb::Monitor,
         })),
         Body::Admin(admin) => admin_permissions(admin, check),
     }
@@ -482,6 +486,8 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
             None => return Ok(()),
             // Callers can ask about their own permissions, which they could find out by trying anyway.
             Some(access_request::Body::Why(why)) if why.user.is_empty() => return Ok(()),
+            // A user's own limit grants nothing, because it cannot raise that of a role.
+            Some(access_request::Body::UserLimit(_)) => Verb::Operate,
             // Every TLS handshake with a gateway shows this certificate's name and key.
             Some(access_request::Body::Authority(admin))
                 if admin.order() == AuthorityRequestKind::AuthorityGateway =>

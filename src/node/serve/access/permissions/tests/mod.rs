@@ -53,7 +53,7 @@ fn enforcement_record() -> (SystemKey, Vec<u8>) {
 
 /// Returns the record of a user with the role `reader`.
 fn reader_record(name: &str) -> (SystemKey, Vec<u8>) {
-    let record = UserRecord { name: name.to_owned(), roles: vec!["reader".to_owned()], created_at_ms: 0 };
+    let record = UserRecord { name: name.to_owned(), roles: vec!["reader".to_owned()], ..Default::default() };
     (SystemKey::User(name.to_owned()), record.encode_to_vec())
 }
 
@@ -104,6 +104,11 @@ fn requests() -> Vec<(&'static str, request::Body)> {
                 ..Default::default()
             }),
         ),
+        (
+            "sizes",
+            Body::Sizes(wire::SizesRequest { start: key("app/"), end: key("b"), ..Default::default() }),
+        ),
+        ("disk use", Body::Sizes(wire::SizesRequest { of_disk: true, ..Default::default() })),
         ("put", write(put())),
         ("delete", write(operation(operation::Change::Delete(Delete {})))),
         ("put if", write(Operation { condition: absent, ..put() })),
@@ -131,6 +136,9 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("audit", Body::Audit(wire::AuditRequest::default())),
         ("slow", debug(wire::debug_request::Query::Slow(Default::default()))),
         ("profile", debug(wire::debug_request::Query::Profile(Default::default()))),
+        ("clients", debug(wire::debug_request::Query::Clients(true))),
+        ("disconnect", debug(wire::debug_request::Query::Disconnect(Default::default()))),
+        ("user limit", access(Access::UserLimit(Default::default()))),
         ("token new", admin(Admin::TokenNew(Default::default()))),
         ("token revoke", admin(Admin::TokenRevoke(Default::default()))),
         ("secret rotate", admin(Admin::SecretRotate(Default::default()))),
@@ -248,6 +256,8 @@ versions: admin writer reader backup
 scan: admin writer reader backup
 checksum: admin writer reader backup
 changes: admin writer reader backup app
+sizes: admin writer reader backup
+disk use: admin operator backup monitor
 put: admin writer app feeder
 delete: admin writer app feeder
 put if: admin writer app
@@ -266,6 +276,9 @@ history: admin operator backup monitor
 audit: admin
 slow: admin operator backup monitor
 profile: admin operator
+clients: admin operator backup monitor
+disconnect: admin operator
+user limit: admin operator
 token new: admin
 token revoke: admin
 secret rotate: admin

@@ -67,6 +67,9 @@ async fn a_class_applies_to_every_protocol_and_appears_in_the_displays() {
         health["problems"].as_array().unwrap().iter().any(|problem| problem["id"] == "classes//q/")
     };
     eventually("the prefix is reported as full", is_full).await;
+    // The report can rest on the store's estimate, but the limit applies to the measured size.
+    let would_refuse = async || http.put("/v1/kv?key=/q/more&dry_run=true").body("v").await.status == 507;
+    eventually("the prefix is measured", would_refuse).await;
     let refused = http.put("/v1/kv?key=/q/more").body("v").await.expect(507).json();
     assert!(refused.to_string().contains("the prefix `/q/` holds 70008 bytes"), "{refused}");
     // Until the leader reports its measurement, the usage is the store's estimate.

@@ -53,7 +53,7 @@ fn parse(line: &[u8]) -> Option<TimelineEvent> {
         text.split(' ').filter_map(|word| word.strip_prefix(letter)?.parse().ok()).collect()
     };
     let (nodes, shards) = (ids('n'), ids('s'));
-    let user = who.strip_prefix("client ").unwrap_or(&who).to_owned();
+    let user = who.strip_prefix("client ").unwrap_or_default().to_owned();
     let reason = if address.is_empty() || kind == "audit.change" {
         String::new()
     } else {

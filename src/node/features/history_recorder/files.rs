@@ -19,8 +19,11 @@ use std::sync::Arc;
 
 use nodenomad_machine::disk::{Disk, EntryMetadata};
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::reason::fits;
 use nodenomad_model::reports::load_history::{NODE_RESOLUTIONS, Resolution, SHARD_RESOLUTIONS, Window};
-use nodenomad_model::reports::timeline::{NewestEvents, PAGE_EVENTS_MAX, START_KIND, start_events};
+use nodenomad_model::reports::timeline::{
+    CLASS_SPLIT_REASON, NewestEvents, PAGE_EVENTS_MAX, START_KIND, start_events,
+};
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
 use nodenomad_net::wire::{EventQuery, PastClient, PastClientQuery, PastClients};
 use prost::Message;
@@ -124,15 +127,9 @@ impl HistoryWriter {
             Update::Started(at_ms, node) => {
                 let kinds = vec![START_KIND.to_owned()];
                 let query = EventQuery { kinds, limit: 1, omits_leaders: true, ..EventQuery::default() };
-                let (has_run, last) =
-                    (self.disk.exists(Path::new(DIR))?, read_events(&*self.disk, &query, at_ms)?);
-                self.apply(Update::Events(start_events(
-                    at_ms,
-                    node,
-                    env!("CARGO_PKG_VERSION"),
-                    has_run,
-                    last.first(),
-                )))
+                let last = read_events(&*self.disk, &query, at_ms)?.pop();
+                let (has_run, release) = (self.disk.exists(Path::new(DIR))?, env!("CARGO_PKG_VERSION"));
+                self.apply(Update::Events(start_events(at_ms, node, release, has_run, last.as_ref())))
             }
             Update::Events(events) => events.into_iter().try_for_each(|event| self.append(event).map(drop)),
             Update::Alerts(alerts) => self.update_alerts(alerts),
@@ -244,6 +241,10 @@ pub(super) fn read_events(
         let Some(ring) = file.layout().open(disk)? else { continue };
         ring.read(0..u64::MAX, |_, mut event: TimelineEvent| {
             event.expire(now_ms);
+            // Release 0.5.0 stored the prefix of the class.
+            if fits("the class {} of `{}", &event.reason) {
+                CLASS_SPLIT_REASON.clone_into(&mut event.reason);
+            }
             if query.selects(&event) {
                 newest.add(event);
             }

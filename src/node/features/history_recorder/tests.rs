@@ -198,6 +198,13 @@ fn only_a_later_start_is_a_restart() {
 }
 
 #[test]
+fn a_prefix_that_an_older_release_has_stored_is_not_returned() {
+    let (disk, reason) = (SimDisk::new(), "the class cache of `/secret/` needs its own shards".to_owned());
+    writer(&disk).apply(Update::Events(vec![TimelineEvent { reason, ..event(1) }])).unwrap();
+    assert_eq!(events(&disk, EventQuery::default())[0].reason, "a data class needs its own shards");
+}
+
+#[test]
 fn clients_are_summed_over_the_minutes_of_a_period() {
     let disk = SimDisk::new();
     let client = |user: &str, work| PastClient { user: user.to_owned(), work, ..PastClient::default() };

@@ -8,10 +8,10 @@
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::jobs::work_owner::WORK_OWNERS_SINCE;
-use nodenomad_model::metadata::access::directory::{CredentialOwner, password_id, redact};
+use nodenomad_model::metadata::access::directory::{CredentialOwner, first_user, password_id, redact};
 use nodenomad_model::metadata::access::rate_limit::USER_LIMITS_SINCE;
 use nodenomad_model::metadata::access::{
-    ADMIN, AccessError, Directory, ROLES_OF_USER_MAX, Verb, check_name, check_role,
+    AccessError, Directory, ROLES_OF_USER_MAX, Verb, check_name, check_role,
 };
 use nodenomad_model::metadata::map::ShardMap;
 use nodenomad_model::metadata::system::{SystemKey, is_name};
@@ -94,6 +94,11 @@ impl AccessEdit<'_> {
             ));
         }
         self.change = self.controller.hand_over(self.change, (&self.before, &self.after), handover)?;
+        self.commit_serially().await
+    }
+
+    /// Commits unless another such commit has happened since the edit began, whose changes `before` would lack.
+    async fn commit_serially(mut self) -> Result<(), AdminError> {
         let record = AccessRecord { enforced: self.after.is_enforced() };
         self.change = self.change.put(&SystemKey::Access, record.encode_to_vec(), self.read_at);
         self.commit_grant().await
@@ -117,7 +122,7 @@ impl Controller {
             Body::UserAdd(add) => self.user_add(edit()?, add, &caller.restored).await,
             Body::UserRemove(remove) => self.user_remove(edit()?, remove).await,
             Body::UserGrant(grant) => self.user_grant(edit()?, grant).await,
-            Body::UserLimit(set) => self.user_limit(set).await,
+            Body::UserLimit(set) => self.user_limit(edit()?, set).await,
             Body::RolePut(put) => self.role_put(edit()?, put).await,
             Body::RoleRemove(remove) => self.role_remove(&remove.name).await,
             Body::CertificateIssue(issue) => self.certificate_issue(issue).await,
@@ -229,13 +234,7 @@ impl Controller {
         let edit = match edit.before.user(name) {
             Some(_) => edit,
             None => {
-                let roles = vec![ADMIN.to_owned()];
-                let user = UserRecord {
-                    name: name.to_owned(),
-                    roles,
-                    created_at_ms: self.clock.wall_ms(),
-                    limit: None,
-                };
+                let user = UserRecord { name: name.to_owned(), ..first_user(self.clock.wall_ms()) };
                 edit.put(&SystemKey::User(name.to_owned()), &user)?
             }
         };
@@ -301,19 +300,15 @@ impl Controller {
     }
 
     /// The response omits the user's record, because an operator need not be allowed to see roles.
-    async fn user_limit(&self, set: &UserLimitSet) -> Result<AccessReply, AdminError> {
+    async fn user_limit(&self, edit: AccessEdit<'_>, set: &UserLimitSet) -> Result<AccessReply, AdminError> {
         self.require_version("rate limits of single users", USER_LIMITS_SINCE)?;
         check_name(&set.user)?;
-        let key = SystemKey::User(set.user.clone());
-        let (record, stamp) = self
-            .metadata
-            .record::<UserRecord>(&key, "a user")?
-            .ok_or_else(|| AdminError::NotFound(format!("user {} does not exist", set.user)))?;
         let expires_at_ms =
             (set.duration_ms > 0).then(|| self.clock.wall_ms().saturating_add(set.duration_ms));
         let limit = (set.requests_per_s > 0)
             .then_some(UserLimit { requests_per_s: set.requests_per_s, expires_at_ms });
-        self.metadata.write(&key, &UserRecord { limit, ..record }, Some(stamp)).await?;
+        let record = UserRecord { limit, ..existing_user(&edit.before, &set.user)? };
+        edit.put(&SystemKey::User(set.user.clone()), &record)?.commit_serially().await?;
         Ok(AccessReply::default())
     }
 

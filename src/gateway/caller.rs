@@ -61,6 +61,10 @@ impl LatestProtocol {
     fn get(&self) -> Protocol {
         Protocol::ALL[usize::from(self.0.load(Ordering::Relaxed))]
     }
+
+    fn set(&self, protocol: Protocol) {
+        self.0.store(protocol as u8, Ordering::Relaxed);
+    }
 }
 
 /// Counts a caller's requests as in progress, and as ended when it is dropped.
@@ -112,12 +116,8 @@ impl Caller {
         // A caller that makes no request here stands for a Redis client whose commands another node has forwarded.
         let protocol = Arc::new(LatestProtocol(AtomicU8::new(Protocol::Redis as u8)));
         let [for_caller, for_update] = [ReadPurpose::ForCaller, ReadPurpose::ForUpdate].map(|reads| {
-            let authorizer = Box::new(NodeAuthorizer(
-                Arc::clone(requests),
-                identity.clone(),
-                reads,
-                Arc::clone(&protocol),
-            ));
+            let authorizer =
+                Box::new(NodeAuthorizer(requests.clone(), identity.clone(), reads, protocol.clone()));
             node_client.delegate(Delegation {
                 authorizer,
                 timeout: OPERATION_TIMEOUT,
@@ -320,14 +320,15 @@ impl Caller {
         self.name().map(|name| access.prefixes(name, verb)).unwrap_or_default()
     }
 
-    /// Admits `count` requests within the rate limit of the caller's user.
-    pub fn check_rate(&self, protocol: Protocol, count: u32) -> Result<(), RateRefusal> {
-        self.0.requests.check_rate(self.0.identity.client_id(protocol), count)
+    /// See [`NodeRequestHandler::check_rate`].
+    pub fn check_rate(&self, protocol: Protocol, count: u32, is_urgent: bool) -> Result<(), RateRefusal> {
+        self.0.protocol.set(protocol);
+        self.0.requests.check_rate(self.client_id(), count, is_urgent)
     }
 
     /// Counts requests that start together. A watch is meant to wait, so it has no latency.
     pub fn begin(&self, protocol: Protocol, count: u32, is_watch: bool) -> CountedRequest {
-        self.0.protocol.0.store(protocol as u8, Ordering::Relaxed);
+        self.0.protocol.set(protocol);
         let progress = self.0.requests.clients.begin(self.client_id(), count, is_watch);
         CountedRequest { caller: self.clone(), protocol, work: work::of_gateway(count.into()), progress }
     }

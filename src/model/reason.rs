@@ -258,7 +258,9 @@ pub fn fits(template: &str, message: &str) -> bool {
 
 /// Whether a message names a missing permission. A node reports its refusals for safety with the same failure code.
 pub fn is_denial(message: &str) -> bool {
-    ["", "{} may not {}", "{} lacks the permission{}"].iter().any(|template| fits(template, message))
+    ["", "{} may not {}", "{} lacks the permission{}", "{} is not allowed to {}", "{} does not own {}"]
+        .iter()
+        .any(|template| fits(template, message))
 }
 
 /// Returns the reason that a message carries.

@@ -13,8 +13,8 @@ use crate::wire::{GetReply, Row, outbox_request, reply, request};
 
 /// What the cost model needs to know about a request after its handler has consumed it.
 pub struct Demand {
-    /// The first key. It shares the request's buffer.
-    key: Bytes,
+    /// The first key, if it is a user key. It shares the request's buffer.
+    pub key: Bytes,
     bytes: u64,
     writes: u64,
 }
@@ -30,6 +30,7 @@ impl Demand {
             request::Body::Range(range) => (Some(&range.start), 0),
             request::Body::Scan(scan) => (scan.ranges.first().map(|range| &range.start), 0),
             request::Body::Checksum(checksum) => (Some(&checksum.start), 0),
+            request::Body::Sizes(sizes) if !sizes.of_disk => (Some(&sizes.start), 0),
             request::Body::Versions(versions) => (Some(&versions.start), 0),
             request::Body::Changes(changes) => (Some(&changes.start), 0),
             // The memory tier is not replicated, so its writes count as reads.
@@ -67,6 +68,7 @@ impl Demand {
             Some(reply::Body::Range(it)) => (page(it.rows.len() as u64), it.rows.iter().map(size).sum()),
             Some(reply::Body::Scan(it)) => (page(it.rows_read), it.page.len()),
             Some(reply::Body::Checksum(it)) => (page(it.rows), 0),
+            Some(other @ reply::Body::Sizes(it)) => (page(it.rows_read), other.encoded_len()),
             Some(reply::Body::Memory(it)) => {
                 (page(it.results.len() as u64), it.results.iter().map(|result| result.value.len()).sum())
             }

@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use nodenomad_api::proto;
 use nodenomad_client::Client;
 use nodenomad_cmd::cluster::context_file::Context;
@@ -192,8 +193,11 @@ async fn one_limit_covers_all_protocols_until_it_expires_or_is_lifted() {
     assert!(native.refusal().await.ends_with("set by `nomad clients limit`"));
     rest.get("/v1/whoami").await.problem(429, "rate_limited");
     let replies = redis.pipeline(&["SELECT 1", "WATCH a", "MULTI", "SET a 1", "EXEC", "PING", "PUBLISH a b"]);
+    assert!(replies[4].contains("rate limit"), "{replies:?}");
     let codes = Vec::from_iter(replies.iter().map(|reply| reply.split(' ').next().unwrap()));
-    assert_eq!(codes, ["+OK", "+OK", "+OK", "-ERR", "-EXECABORT", "+PONG", "-ERR"]);
+    assert_eq!(codes, ["+OK", "+OK", "+OK", "+QUEUED", "-EXECABORT", "+PONG", "-ERR"]);
+    // All requests of this connection were refused.
+    assert_eq!(cli(&cluster, "clients disconnect ann --protocol rest")["closed"], 1);
 
     succeeds(&cluster, "clients limit ann none");
     assert_eq!(redis.ask("GET a"), "$-1");
@@ -211,6 +215,36 @@ async fn one_limit_covers_all_protocols_until_it_expires_or_is_lifted() {
     for mistake in ["limit ann 0", "limit ann none --for 1m", "disconnect ann --address 1.2.3.4:5"] {
         fails(&cluster, &format!("clients {mistake}"), 2);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_are_paid_in_full_and_leases_survive_the_limit() {
+    let cluster = with_redis();
+    let Application::Native(native) = Application::new(&cluster, "ann", "native").await else {
+        unreachable!()
+    };
+    let (rest, mut redis) = (Http::user(&cluster, 0, "ann").await, redis(&cluster, "ann").await);
+    succeeds(&cluster, "class set cache/ ephemeral -y");
+    let keys = Vec::from_iter((0..1000).map(|n| format!("cache/{n}")));
+    // These writes share a few requests.
+    try_join_all(keys.iter().map(|key| native.put(key.as_bytes(), "1"))).await.unwrap();
+    let ann = listed(&Http::admin(&cluster, 0).await, "ann").await;
+    assert!(ann["requests_per_s"].as_f64() >= Some(100.0), "{ann}");
+
+    succeeds(&cluster, "clients limit ann 1");
+    let transaction = [&["MULTI"][..], &["INCR n"; 200], &["EXEC"]].concat();
+    assert_eq!(redis.pipeline(&transaction)[201], "*200");
+    let hasty = native.with_timeout(Duration::from_millis(300));
+    let measured = hasty.sizes(KeyRange::with_prefix(b"n").unwrap(), 0, &"/".into()).await;
+    assert!(measured.is_err_and(|error| error.cause().to_string().contains("rate limit")));
+
+    native.lock(b"job").await.unwrap().release().await.unwrap();
+    native.register_key(b"workers/1", "here".into(), Duration::from_secs(60)).await.unwrap();
+    for step in ["acquire", "renew"] {
+        let lock = json!({"name": "job", "holder": "ann", "ttl_ms": 60_000});
+        assert_eq!(rest.post(&format!("/v1/lock/{step}")).json(lock).await.ok()["held"], true);
+    }
+    rest.get("/v1/kv?key=n").await.problem(429, "rate_limited");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -268,6 +302,7 @@ async fn a_restricted_user_sees_no_foreign_prefix_and_changes_nothing() {
         ann.post("/v1/clients/disconnect").json(json!({"user": "bob"})).await.problem(403, "forbidden");
     }
     bob.get("/v1/clients").await.problem(403, "forbidden");
+    assert!(cluster.nomad(&["audit"]).contains("list the clients"));
 
     let file = cluster.dir().join("ann.toml");
     succeeds(&cluster, &format!("user cert ann --file {}", file.display()));

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::operator::{assert_same, cli, items};
 use crate::support::process::commands::{fails, run_with_input, succeeds};
-use crate::support::{Cluster, Http};
+use crate::support::{Cluster, Http, eventually};
 
 const SCHEMA: &str =
     r#"{"title":"pay","x-prefix":"/shop/pay/","properties":{"to":{"type":"string","x-unique":true}}}"#;
@@ -71,4 +71,23 @@ async fn sizes_include_only_what_the_caller_may_read() {
     let partial = admin.get("/v1/sizes").await.ok();
     assert_eq!((listed(&partial), items(&partial["disks"]).len()), (listed(&all), 1));
     assert!(partial["warnings"][0].as_str().unwrap().contains("the disk of n2"), "{partial}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_history_that_only_a_job_keeps_is_attributed_to_it() {
+    let cluster = Cluster::single();
+    let admin = Http::admin(&cluster, 0).await;
+    succeeds(&cluster, "config set retention_ms 1s");
+    succeeds(&cluster, "config set memtable_bytes 64KiB");
+    admin.put("/v1/kv?key=old/1").body(vec![b'x'; 100_000]).await.ok();
+    succeeds(&cluster, "kv del --prefix old/ -y");
+    let mut count = 0;
+    eventually("the deleted value is held", async || {
+        // New keys cause a flush. An overwrite would add recent history, which a compaction dates together with the old.
+        count += 1;
+        admin.put(&format!("/v1/kv?key=new/{count}")).body(vec![b'x'; 100_000]).await.ok();
+        admin.get("/v1/sizes").await.ok()["disks"][0]["held_bytes"]["job"].as_u64() > Some(0)
+    })
+    .await;
+    assert!(succeeds(&cluster, "kv du").text().contains("of history for a job"));
 }

@@ -35,7 +35,7 @@ use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPer
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::{Class, EntryNode, Refusal, source_network};
 use nodenomad_net::wire::{CommitRequest, Failure, request};
-use nodenomad_node::counters::client_activity::{CloserGuard, ConnectionFilter};
+use nodenomad_node::counters::client_activity::Closer;
 use nodenomad_node::counters::http_metrics::HttpMetrics;
 use nodenomad_node::counters::redis_metrics::RedisMetrics;
 use nodenomad_node::features::audit::AuditCaller;
@@ -225,11 +225,8 @@ impl Host {
         Listener::bind_sharing(address, Arc::clone(&self.0.connections)).await
     }
 
-    /// Registers a function that closes the connections that an operator selects, and returns their number.
-    pub fn on_disconnect(
-        &self,
-        close: impl Fn(&ConnectionFilter) -> u32 + Send + Sync + 'static,
-    ) -> CloserGuard {
+    /// Lets operators close connections through `close`, until the result is dropped.
+    pub fn on_disconnect(&self, close: Arc<Closer>) -> Arc<Closer> {
         self.0.node.requests.clients.on_disconnect(close)
     }
 

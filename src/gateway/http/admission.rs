@@ -31,8 +31,9 @@ impl Admission {
         &self,
         caller: Option<&Caller>,
         protocol: Protocol,
+        is_urgent: bool,
     ) -> Result<OwnedSemaphorePermit, Problem> {
-        if let Some(Err(refusal)) = caller.map(|caller| caller.check_rate(protocol, 1)) {
+        if let Some(Err(refusal)) = caller.map(|caller| caller.check_rate(protocol, 1, is_urgent)) {
             let mut problem = Problem::new(Code::RateLimited, "too many requests").because(refusal.message);
             problem.retry_after_ms = Some(refusal.retry_after_ms);
             return Err(problem);

@@ -89,13 +89,13 @@ pub(super) async fn serve(gateway: Arc<Gateway>, stream: TcpStream, _permit: Con
         let uploads = is_http2.then(|| Arc::new(UploadQueue::new(Arc::clone(&gateway.waiting_uploads))));
         let connection = Connection { gateway, peer: Arc::new(peer), activity: Arc::default(), uploads };
         let (peer, (abort, aborted)) = (Arc::clone(&connection.peer), AbortHandle::new_pair());
-        let _closer = connection.gateway.host.on_disconnect(move |filter| {
+        let _closer = connection.gateway.host.on_disconnect(Arc::new(move |filter| {
             let is_selected = peer.last_caller.lock().as_ref().is_some_and(|it| it.is_selected_by(filter));
             if is_selected {
                 abort.abort();
             }
             is_selected.into()
-        });
+        }));
         let served: BoxFuture<'static, ()> = match is_http2 {
             true => Box::pin(connection.serve_http2(stream)),
             false => Box::pin(connection.serve_http1(stream)),

@@ -73,7 +73,7 @@ fn start(admission: &Admission, shared: &Call, calls: Vec<proto::SingleCall>) ->
             ms => shared.timeout().min(Duration::from_millis(ms.into())),
         };
         // The admission of the request itself counts for its first call.
-        match (index > 0).then(|| admission.admit(Some(shared.caller()), Protocol::Grpc)).transpose() {
+        match (index > 0).then(|| admission.admit(Some(shared.caller()), Protocol::Grpc, false)).transpose() {
             Ok(permit) => {
                 let resources = Resources { call: shared.part(timeout), _permit: permit };
                 running.push(run(index, single.request, resources));

@@ -31,6 +31,8 @@ use nodenomad_gateway::memory::FREE_BYTES;
 use nodenomad_model::reports::client_table::Protocol;
 use nodenomad_net::event_stream::EventSource;
 
+/// How the paths of locks and registrations begin. They can use the reserve of a rate limit, so that leases survive it.
+const LEASE_PATHS: [&str; 3] = ["/v1/lock/", "/v1/registration/", "/nomad.v1.Coordination/"];
 /// The maximum length of a request ID that the gateway adopts from a client.
 pub const REQUEST_ID_MAX_BYTES: usize = 64;
 const PROBES: [&str; 4] = ["/healthz", "/readyz", "/servingz", "/metrics"];
@@ -180,8 +182,9 @@ impl Gateway {
             *peer.last_caller.lock() = exchange.call.as_ref().map(|call| call.caller().clone());
             request.extensions.insert(Authentication(call));
         }
-        exchange.permit =
-            Some(self.admission.admit(exchange.call.as_ref().map(Call::caller), protocol(is_grpc))?);
+        let is_urgent = LEASE_PATHS.iter().any(|start| request.uri.path().starts_with(start));
+        let caller = exchange.call.as_ref().map(Call::caller);
+        exchange.permit = Some(self.admission.admit(caller, protocol(is_grpc), is_urgent)?);
         if !is_grpc {
             self.preconditions.check(&request.method, request.uri.path(), &request.headers)?;
             request.extensions.insert(origin);

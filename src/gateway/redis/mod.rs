@@ -289,12 +289,12 @@ impl RedisGateway {
     /// Runs the gateway's background tasks.
     async fn run_background_tasks(self: &Arc<RedisGateway>) {
         let owner = Arc::clone(self);
-        let _closer = self.host.on_disconnect(move |filter| {
+        let _closer = self.host.on_disconnect(Arc::new(move |filter| {
             let mut selected = owner.connections.all();
             selected.retain(|it| it.state().caller.is_some_and(|caller| caller.is_selected_by(filter)));
             selected.iter().for_each(|connection| connection.close());
             selected.len() as u32
-        });
+        }));
         // The node keeps the handler, so a strong reference would keep the node alive.
         let gateway = Arc::downgrade(self);
         tokio::join!(

@@ -24,7 +24,7 @@ const WAYS: usize = 8;
 /// The maximum number of entries in a table.
 pub const CLIENTS_MAX: usize = SETS * WAYS;
 /// Rates cover the current window and the previous one.
-pub const WINDOW_MS: u64 = 5000;
+const WINDOW_MS: u64 = 5000;
 /// The last bucket starts at 6.5 s.
 const LATENCY_BUCKETS: usize = 18;
 const PREFIXES_MAX: usize = 4;

@@ -9,13 +9,12 @@
 //!   `tests::connections_share_the_entry_of_their_client`,
 //!   `model::reports::client_table::tests::ten_thousand_clients_neither_grow_the_table_nor_displace_the_heaviest`.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
-use nodenomad_model::metadata::access::rate_limit::{RateBuckets, RateLimit, RateRefusal};
-use nodenomad_model::reports::client_table::{CLIENTS_MAX, ClientId, ClientTable, Protocol, Usage, merge};
+use nodenomad_model::metadata::access::rate_limit::{RESERVE, RateBuckets, RateLimit, RateRefusal};
+use nodenomad_model::reports::client_table::{CLIENTS_MAX, ClientId, ClientTable, Usage, merge};
 use nodenomad_model::schedule::balance::work;
 use nodenomad_model::wire::ClientLoad;
 use nodenomad_net::wire::PastClient;
@@ -31,14 +30,14 @@ thread_local! {
 }
 
 /// Closes the selected connections among its own, and returns their number.
-type Closer = Box<dyn Fn(&ConnectionFilter) -> u32 + Send + Sync>;
+pub type Closer = dyn Fn(&ConnectionFilter) -> u32 + Send + Sync;
 
 pub struct ClientActivity {
     started: Instant,
     tables: Vec<Arc<Mutex<ClientTable>>>,
-    buckets: Mutex<RateBuckets>,
-    closers: Mutex<BTreeMap<u64, Closer>>,
-    next_closer: AtomicU64,
+    /// For the users' limits, and for their [`RESERVE`].
+    buckets: Mutex<[RateBuckets; 2]>,
+    closers: Mutex<Vec<Weak<Closer>>>,
 }
 
 /// Counts requests or a watch as in progress, until it is dropped.
@@ -54,13 +53,11 @@ pub struct InProgress {
 pub struct ConnectionFilter {
     pub user: String,
     pub address: Option<IpAddr>,
-    pub protocol: Option<Protocol>,
+    /// Empty selects all protocols.
+    pub protocol: String,
     /// The operator's own connection, which must stay open for the response.
     pub spared: Option<SocketAddr>,
 }
-
-/// Keeps connections within the reach of [`ClientActivity::disconnect`], until it is dropped.
-pub struct CloserGuard(Arc<ClientActivity>, u64);
 
 impl ClientActivity {
     pub fn new(processors: usize) -> ClientActivity {
@@ -69,7 +66,6 @@ impl ClientActivity {
             tables: (0..processors.max(1)).map(|_| Arc::default()).collect(),
             buckets: Mutex::default(),
             closers: Mutex::default(),
-            next_closer: AtomicU64::new(0),
         }
     }
 
@@ -97,17 +93,23 @@ impl ClientActivity {
         self.table().lock().record(client, usage, self.time_ms(now));
     }
 
-    /// Admits `count` requests within the limit of the client's user, or counts them as refused.
-    pub fn admit(&self, client: ClientId<'_>, limit: RateLimit<'_>, count: u32) -> Result<(), RateRefusal> {
-        let admitted =
-            self.buckets.lock().admit(client.user, limit, count, self.started.elapsed().as_nanos() as u64);
-        admitted.inspect_err(|_| {
-            self.record(
-                client,
-                Usage { refused: count, work: work::of_gateway(1), ..Usage::default() },
-                None,
-            );
-        })
+    /// Admits `count` requests within the limit of the client's user, or counts them as refused. Urgent ones can also
+    /// use the [`RESERVE`].
+    pub fn admit(
+        &self,
+        client: ClientId<'_>,
+        limit: RateLimit<'_>,
+        count: u32,
+        is_urgent: bool,
+    ) -> Result<(), RateRefusal> {
+        let now_ns = self.started.elapsed().as_nanos() as u64;
+        let [limited, reserve] = &mut *self.buckets.lock();
+        let Err(refusal) = limited.admit(client.user, limit, count, now_ns) else { return Ok(()) };
+        if is_urgent && reserve.admit(client.user, RESERVE, count, now_ns).is_ok() {
+            return Ok(());
+        }
+        self.record(client, Usage { refused: count, work: work::of_gateway(1), ..Usage::default() }, None);
+        Err(refusal)
     }
 
     /// The clients of the last seconds, the heaviest first.
@@ -131,19 +133,22 @@ impl ClientActivity {
         clients.into_iter().take(PAST_CLIENTS_MAX).map(past).collect()
     }
 
-    /// Registers a function that closes the selected connections among its own, and returns their number.
-    pub fn on_disconnect(
-        self: &Arc<Self>,
-        close: impl Fn(&ConnectionFilter) -> u32 + Send + Sync + 'static,
-    ) -> CloserGuard {
-        let id = self.next_closer.fetch_add(1, Ordering::Relaxed);
-        self.closers.lock().insert(id, Box::new(close));
-        CloserGuard(Arc::clone(self), id)
+    /// Lets [`ClientActivity::disconnect`] call `close`, until the result is dropped.
+    pub fn on_disconnect(&self, close: Arc<Closer>) -> Arc<Closer> {
+        let mut closers = self.closers.lock();
+        if closers.len() == closers.capacity() {
+            closers.retain(|closer| closer.strong_count() > 0);
+            // With room for as many again, the cost of pruning is amortized.
+            let open = closers.len();
+            closers.reserve(open);
+        }
+        closers.push(Arc::downgrade(&close));
+        close
     }
 
     /// Closes the selected connections, and returns their number.
     pub fn disconnect(&self, filter: &ConnectionFilter) -> u32 {
-        self.closers.lock().values().map(|close| close(filter)).sum()
+        self.closers.lock().iter().filter_map(Weak::upgrade).map(|close| close(filter)).sum()
     }
 }
 
@@ -152,7 +157,7 @@ impl ConnectionFilter {
     pub fn selects(&self, client: ClientId<'_>, port: u16) -> bool {
         client.user == self.user
             && self.address.is_none_or(|address| address == client.address)
-            && self.protocol.is_none_or(|protocol| protocol == client.protocol)
+            && (self.protocol.is_empty() || self.protocol == client.protocol.name())
             && self.spared != Some(SocketAddr::new(client.address, port))
     }
 }
@@ -163,16 +168,10 @@ impl Drop for InProgress {
     }
 }
 
-impl Drop for CloserGuard {
-    fn drop(&mut self) {
-        // The function owns its connections, so it is dropped outside the lock.
-        let removed = self.0.closers.lock().remove(&self.1);
-        drop(removed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use nodenomad_model::reports::client_table::Protocol;
+
     use super::*;
 
     fn client(user: &str) -> ClientId<'_> {
@@ -188,6 +187,15 @@ mod tests {
             drop(open);
             assert_eq!(activity.recent(), []);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_urgent_requests_exceed_a_limit_and_only_by_the_reserve() {
+        let (activity, limit) = (ClientActivity::new(1), RateLimit { requests_per_s: 5, ..RESERVE });
+        let admitted = |is_urgent| {
+            (0..1000).filter(|_| activity.admit(client("ann"), limit, 1, is_urgent).is_ok()).count() as u32
+        };
+        assert_eq!([admitted(false), admitted(true)], [5, RESERVE.requests_per_s]);
     }
 
     #[tokio::test(start_paused = true)]

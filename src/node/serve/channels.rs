@@ -58,7 +58,7 @@ impl NodeRequestHandler {
         let caller = self.channel_caller(from)?;
         let service = self.started_channel_service()?;
         let client = caller.client_id(Protocol::Native);
-        self.check_rate(client, 1).map_err(|it| failure(FailureCode::FailureBusy, it.message))?;
+        self.check_rate(client, 1, false).map_err(|it| failure(FailureCode::FailureBusy, it.message))?;
         self.clients.record(client, usage, None);
         service.publish(caller, request).await
     }

@@ -16,16 +16,18 @@ use nodenomad_model::data::key::Key;
 use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::metadata::access::rate_limit::RateRefusal;
 use nodenomad_model::reports::client_table::{ClientId, Protocol};
-use nodenomad_model::wire::ClientLoad;
+use nodenomad_model::requests::lock;
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::{ClientLoad, Operation, Put};
 use nodenomad_net::request_work::Demand;
 use nodenomad_net::transport::{Connection, Peer};
-use nodenomad_net::wire::{DisconnectRequest, Failure, FailureCode, request};
+use nodenomad_net::wire::{DisconnectRequest, Failure, FailureCode, RequestContext, WriteRequest, request};
 
 use super::NodeRequestHandler;
 use super::access::permissions::{RequiredPermission, is_permitted};
 use super::client_request::ClientRequest;
 use super::failures::{HandlerResult, failure, invalid};
-use crate::counters::client_activity::{CloserGuard, ConnectionFilter, InProgress};
+use crate::counters::client_activity::{Closer, ConnectionFilter, InProgress};
 use crate::features::audit::{AuditCaller, AuditOutcome};
 
 /// Returns `None` for a member.
@@ -38,15 +40,29 @@ fn native_client(from: &dyn Connection) -> Option<ClientId<'_>> {
     Some(ClientId { user, address: from.remote_ip(), protocol: Protocol::Native })
 }
 
+/// Whether a request can belong to a lock, renew a registration, end a turn, or ask for the outcome of a commit.
+fn is_urgent(body: &request::Body, first_key: &[u8], context: &RequestContext) -> bool {
+    let renews = |it: &Operation| {
+        it.condition.is_some() && matches!(it.change, Some(Change::Put(Put { ttl_ms: 1.., .. })))
+    };
+    match body {
+        request::Body::Commit(commit) if commit.again || context.turn != 0 => true,
+        request::Body::Write(WriteRequest { write: Some(write), .. }) if matches!(&write.operations[..], [only] if renews(only)) => {
+            true
+        }
+        _ => first_key.get(1..).is_some_and(|name| name.starts_with(lock::PREFIX)),
+    }
+}
+
 /// A native request in progress.
 pub(super) struct NativeRequest<'a>(ClientId<'a>, Demand, InProgress);
 
 impl NodeRequestHandler {
     /// Admits `count` requests within the rate limit of the client's user.
-    pub fn check_rate(&self, client: ClientId<'_>, count: u32) -> Result<(), RateRefusal> {
+    pub fn check_rate(&self, client: ClientId<'_>, count: u32, is_urgent: bool) -> Result<(), RateRefusal> {
         let cluster = self.view.current();
         let limit = cluster.access.rate_limit(client.user, || self.clock.wall_ms());
-        limit.map_or(Ok(()), |limit| self.clients.admit(client, limit, count))
+        limit.map_or(Ok(()), |limit| self.clients.admit(client, limit, count, is_urgent))
     }
 
     /// Admits and counts a request of `bytes`. Returns `None` for one that is not counted.
@@ -54,15 +70,22 @@ impl NodeRequestHandler {
         &self,
         from: &'a dyn Connection,
         request: &ClientRequest,
+        context: &RequestContext,
         bytes: usize,
     ) -> Result<Option<NativeRequest<'a>>, Failure> {
         let Some(client) = native_client(from) else { return Ok(None) };
         let Some(demand) = Demand::of(&request.body, request.shared_writes(), bytes) else { return Ok(None) };
-        let (count, is_watch) = (request.callers() as u32, matches!(request.body, request::Body::Changes(_)));
+        let count = match &request.body {
+            // The client merges the concurrent operations on the memory tier.
+            request::Body::Memory(memory) => memory.operations.len().max(1) as u32,
+            _ => request.callers() as u32,
+        };
+        let is_watch = matches!(request.body, request::Body::Changes(_));
         // A watch polls every shard of its range, however little changes.
         if !is_watch {
             // The clients of every release retry after this code, so they slow down to the limit.
-            self.check_rate(client, count).map_err(|it| failure(FailureCode::FailureBusy, it.message))?;
+            self.check_rate(client, count, is_urgent(&request.body, &demand.key, context))
+                .map_err(|it| failure(FailureCode::FailureBusy, it.message))?;
         }
         Ok(Some(NativeRequest(client, demand, self.clients.begin(client, count, is_watch))))
     }
@@ -74,17 +97,17 @@ impl NodeRequestHandler {
     }
 
     /// Lets operators close a native client's connection, while the result is kept.
-    pub(crate) fn allow_disconnect(&self, connection: &Arc<dyn Connection>) -> Option<CloserGuard> {
+    pub(crate) fn allow_disconnect(&self, connection: &Arc<dyn Connection>) -> Option<Arc<Closer>> {
         native_client(&**connection)?;
         let connection = Arc::clone(connection);
-        Some(self.clients.on_disconnect(move |filter| {
+        Some(self.clients.on_disconnect(Arc::new(move |filter| {
             let port = connection.remote_addr().port();
             let is_selected = native_client(&*connection).is_some_and(|client| filter.selects(client, port));
             if is_selected {
                 connection.close("disconnected by an operator");
             }
             is_selected.into()
-        }))
+        })))
     }
 
     /// The recent clients with their limits, as `reader` is allowed to see them.
@@ -126,13 +149,9 @@ impl NodeRequestHandler {
             };
         let address =
             (!order.address.is_empty()).then(|| order.address.parse()).transpose().map_err(invalid)?;
-        let protocol = Protocol::ALL.into_iter().find(|protocol| protocol.name() == order.protocol);
-        if protocol.is_none() && !order.protocol.is_empty() {
-            return Err(invalid("the protocol must be native, redis, grpc or rest"));
-        }
         let action = format!("disconnect the clients of {:.64}", order.user.escape_default().to_string());
-        let closed =
-            self.clients.disconnect(&ConnectionFilter { user: order.user, address, protocol, spared });
+        let filter = ConnectionFilter { user: order.user, address, protocol: order.protocol, spared };
+        let closed = self.clients.disconnect(&filter);
         if closed > 0 {
             self.audit.record_limited(&operator, &action, &AuditOutcome::Done, Some(id));
         }

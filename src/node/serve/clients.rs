@@ -93,7 +93,7 @@ impl NodeRequestHandler {
         if let Err(refusal) = self.authorize_client(from, id, &request.body) {
             return self.reply(Err(refusal));
         }
-        let counted = match self.begin_native(from, &request, bytes) {
+        let counted = match self.begin_native(from, &request, &context, bytes) {
             Ok(counted) => counted,
             Err(refusal) => return self.reply(Err(refusal)),
         };

@@ -163,20 +163,24 @@ fn record_batch(session: &Session, batch: &Batch, responses: &[Response]) {
     }
 }
 
-/// Whether the rate limit can refuse a command. The refusal of `MULTI`, `WATCH` or `SELECT` would change the meaning of
-/// the commands that follow in a pipeline, so the commands that manage a connection are exempt.
-fn is_rate_limited(name: &[u8]) -> bool {
-    find(name).is_some_and(|entry| match entry.kind() {
-        CommandKind::Other | CommandKind::Transaction => false,
-        CommandKind::Message => matches!(entry.command, Command::Publish | Command::Spublish),
-        _ => entry.command != Command::Watch,
+/// The number of requests as which the rate limit counts a command.
+///
+/// The refusal of `MULTI`, `WATCH` or `SELECT` would change the meaning of the commands that follow in a pipeline, so the
+/// commands that manage a connection are free. A transaction pays at `EXEC`, or one that exceeds a burst could never run.
+fn rate_cost(session: &Session, name: &[u8]) -> usize {
+    find(name).map_or(0, |entry| match (&session.queue, entry.kind()) {
+        (Some(queue), CommandKind::Transaction) => queue.commands.len(),
+        (Some(_), _) | (None, CommandKind::Other | CommandKind::Transaction) => 0,
+        (None, CommandKind::Message) => matches!(entry.command, Command::Publish | Command::Spublish).into(),
+        (None, _) => (entry.command != Command::Watch).into(),
     })
 }
 
 /// The error reply for `count` commands that exceed the rate limit.
 fn rate_refusal(session: &Session, count: usize) -> Option<Reply> {
-    let refusal = session.caller.check_rate(Redis, count as u32).err()?;
-    Some(Reply::error(format!("ERR too many requests: {}", refusal.message)))
+    let refusal = (count > 0).then(|| session.caller.check_rate(Redis, count as u32, false))?.err()?;
+    let start = if session.queue.is_some() { "EXECABORT Transaction discarded because of:" } else { "ERR" };
+    Some(Reply::error(format!("{start} too many requests: {}", refusal.message)))
 }
 
 impl ConnectionIo<'_> {
@@ -297,10 +301,12 @@ impl ConnectionIo<'_> {
         if !self.batch.commands.is_empty() {
             Box::pin(self.execute_batch(session, true)).await?;
         }
-        if is_rate_limited(&args[0])
-            && let Some(refusal) = rate_refusal(session, 1)
-        {
+        if let Some(refusal) = rate_refusal(session, rate_cost(session, &args[0])) {
             let response = session.reject(refusal);
+            // The rejection has aborted the transaction, so `EXEC` only ends it.
+            if session.queue.is_some() {
+                Box::pin(session.execute(args)).await;
+            }
             self.send(session, [response], false).await?;
             return Ok(NextAction::Continue);
         }

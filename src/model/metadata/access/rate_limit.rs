@@ -10,6 +10,8 @@ use crate::version::ClusterVersion;
 
 /// The cluster version from which a user can have a limit of their own.
 pub const USER_LIMITS_SINCE: ClusterVersion = ClusterVersion(6);
+/// What a user at the limit can still spend on urgent requests, whose refusal would lose a lock or hold up other users.
+pub const RESERVE: RateLimit<'static> = RateLimit { requests_per_s: 100, role: None, ends_in_ms: None };
 const BURST_NS: u64 = 1_000_000_000;
 
 /// The limit that applies to a user.

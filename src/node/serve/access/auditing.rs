@@ -15,7 +15,8 @@ use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
     FailureCode, Handover, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind,
     NodeRequest, NodeRequestKind, SchemaRequest, UpgradeRequestKind, access_request, admin_request,
-    backup_request, credential_revoke::Whose, feed_request, reply, request, schema_request, view_request,
+    backup_request, credential_revoke::Whose, debug_request, feed_request, reply, request, schema_request,
+    view_request,
 };
 use nodenomad_schema::Schema;
 use prost::Message;
@@ -209,7 +210,11 @@ fn describe_request(req: &request::Body) -> String {
         | Body::History(_)
         | Body::Outcome(_) => "read the cluster status",
         Body::Audit(_) => "read the audit log",
-        Body::Debug(_) => "read the slow-request log or start a CPU profile",
+        Body::Debug(req) => match req.query {
+            Some(debug_request::Query::Clients(_)) => "list the clients",
+            Some(debug_request::Query::Disconnect(_)) => "disconnect clients",
+            _ => "read the slow-request log or start a CPU profile",
+        },
         Body::Admin(req) => {
             return describe_change(req).unwrap_or_else(|| "read the cluster metadata".to_owned());
         }

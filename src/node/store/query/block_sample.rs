@@ -31,10 +31,11 @@ const PIECE_COST: usize = 8;
 const ROW_KEY_BYTES: usize = 128;
 
 /// The sizes of the live rows of a range, by the name that the caller gives each row.
-#[derive(Default)]
 pub(super) struct Estimate {
     pub sizes: BTreeMap<Bytes, Size>,
     pub is_exact: bool,
+    /// In rows read.
+    pub cost: usize,
 }
 
 /// What to estimate.
@@ -113,7 +114,7 @@ impl Sampler<'_> {
         // The drawn pieces stand for slightly more or less than the whole.
         let drawn = pieces.iter().filter(|piece| piece.live.is_some());
         let scale = total_bytes as f64 / drawn.map(|piece| piece.bytes.max(step)).sum::<u64>() as f64;
-        let mut estimate = Estimate { is_exact: step == STEP_MIN, ..Estimate::default() };
+        let mut estimate = Estimate { sizes: BTreeMap::new(), is_exact: step == STEP_MIN, cost };
         // Fractions of keys are carried over, because most weights are not whole numbers.
         let mut keys = 0.0;
         for Piece { bytes, live, .. } in pieces {

@@ -21,6 +21,8 @@ use crate::projection::Projection;
 
 /// How many of a shard's first folders and keys are listed, and how many of its largest ones.
 pub const NAMES_MAX: usize = 256;
+/// A name counts once more for every this many bytes, which bounds the size of a response.
+const NAME_BYTES: usize = 128;
 /// A folder is large if it has the sampled bytes divided by this.
 const LARGE_DIVISOR: u64 = 64;
 /// The rows that are read for one folder. A folder with fewer stored rows is counted exactly.
@@ -60,9 +62,10 @@ impl Store {
         let estimate = |range: &KeyRange, effort: usize| {
             sampler.estimate(range, effort).map_err(|error| self.shared.classify_error(error.into()))
         };
-        let Estimate { mut sizes, is_exact } = estimate(range, EFFORT)?;
+        let Estimate { mut sizes, is_exact, mut cost } = estimate(range, EFFORT)?;
         let Some(database) = range.start.database().filter(|_| !request.delimiters.is_empty()) else {
-            return Ok(SizesReply { other: Some(sizes.into_values().sum()), ..SizesReply::default() });
+            let other = Some(sizes.into_values().sum());
+            return Ok(SizesReply { other, rows_read: cost as u64, ..SizesReply::default() });
         };
         let keys_of = |name: &[u8]| {
             let with_pages = || {
@@ -76,26 +79,25 @@ impl Store {
         let mut largest =
             Vec::from_iter(sizes.iter().filter(|it| is_exact || it.1.bytes >= total_bytes / LARGE_DIVISOR));
         largest.sort_by_key(|(_, size)| Reverse(size.bytes));
-        let mut names =
-            BTreeSet::from_iter(largest.into_iter().take(NAMES_MAX).map(|(name, _)| name.clone()));
+        let listed = largest.into_iter().scan(NAMES_MAX, |left, (name, _)| {
+            *left = left.checked_sub(1 + name.len() / NAME_BYTES)?;
+            Some(name.clone())
+        });
+        let mut names = BTreeSet::from_iter(listed);
         // The next shard lists its part of this folder, which must not pass for the whole.
-        names.extend(
-            range
-                .end
-                .iter()
-                .filter(|end| end.database() == Some(database))
-                .map(|end| name_of(end, RowKind::Value)),
-        );
+        let end = range.end.as_ref().filter(|end| end.database() == Some(database));
+        names.extend(end.map(|end| name_of(end, RowKind::Value)));
         let first_key =
             ScanOptions { live_at, projection: Projection::NO_VALUES, ..ScanOptions::newest(1, 0) };
         let (mut rest, mut names_left) = (range.clone(), NAMES_MAX);
         while names_left > 0 && !rest.is_empty() {
             let mut page = self.range(&rest, &first_key)?;
-            names_left = names_left.saturating_sub(if page.rows.is_empty() { DEAD_PAGE_NAMES } else { 1 });
+            let spent = if page.rows.is_empty() { DEAD_PAGE_NAMES } else { 1 };
             let live = page.rows.pop().map(|(key, version)| (key, version.kind));
             let Some((key, kind)) = live.or(page.next.map(|key| (key, RowKind::Page))) else { break };
             let name = name_of(&key, kind);
             rest.start = keys_of(&name).end.unwrap_or_else(|| key.successor()).max(key.successor());
+            names_left = names_left.saturating_sub(spent + name.len() / NAME_BYTES);
             names.insert(name);
         }
 
@@ -108,16 +110,14 @@ impl Store {
                 let mut own = estimate(&keys_of(&name), (share as usize).clamp(floor, EFFORT))?;
                 size = Size { is_estimate: !own.is_exact, ..own.sizes.remove(&name).unwrap_or_default() };
                 estimates += usize::from(size.is_estimate);
+                cost += own.cost;
             }
             if size != Size::default() {
-                entries.push(NamedSize {
-                    is_folder: folder_of(request, &name).is_some(),
-                    name,
-                    size: Some(size),
-                });
+                let is_folder = folder_of(request, &name).is_some();
+                entries.push(NamedSize { name, is_folder, size: Some(size) });
             }
         }
-        Ok(SizesReply { entries, other: Some(sizes.into_values().sum()), disk: None })
+        Ok(SizesReply { entries, other: Some(sizes.into_values().sum()), disk: None, rows_read: cost as u64 })
     }
 
     /// Adds the live data and the history in this store's runs to `disk`, and their files to `files`, where a file that

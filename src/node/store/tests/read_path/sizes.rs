@@ -143,6 +143,15 @@ async fn a_large_folder_is_found_behind_many_small_ones() {
 }
 
 #[tokio::test]
+async fn long_names_do_not_inflate_the_response() {
+    let mut rig = Rig::new();
+    rig.write((0..600).map(|n| (format!("{n:04000}"), Some(n))));
+    let reply = measure(&rig.store, "", 0, rig.log.stamp).await;
+    assert!(reply.entries.iter().map(|entry| entry.name.len()).sum::<usize>() <= 80 << 10);
+    rig.check(&[&rig.store], &[], "in memory").await;
+}
+
+#[tokio::test]
 async fn keys_outside_the_range_are_not_counted_although_they_share_blocks() {
     let mut rig = Rig::new();
     let names = ["/shop/a-secret", "/shop/orders/1", "/shop/orders/2", "/shop/orders0", "/shop/payroll/1"];

@@ -18,7 +18,7 @@ use super::header::{self, Outage};
 use super::keys::{self, Binding, Change, KeyAction};
 use super::screen;
 use super::tabs::{ClickableAreas, Screen};
-use super::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle, TerminalCapabilities};
+use super::theme::{MUTED, SELECTED, STRONG, SUPERSCRIPTS, Severity, SeverityStyle, TerminalCapabilities};
 use super::timeline;
 use super::widgets::{LineWriter, dock, key_line, pane};
 
@@ -164,13 +164,14 @@ fn tab_label(app: &App, screen: Screen, width: u16) -> Line<'static> {
     let is_current = screen == app.screen;
     let (number, style) =
         if is_current { (SELECTED, SELECTED) } else { (Severity::Busy.style(), Style::new()) };
-    let (padding, gap) = if width >= PADDED_TABS_WIDTH { (" ", "") } else { ("", " ") };
     let name = if width >= FULL_TABS_WIDTH || is_current { screen.name() } else { "" };
-    Line::from(vec![
-        Span::styled(format!("{padding}{}{padding}", screen.key()), number.patch(STRONG)),
-        Span::styled(format!("{name}{padding}"), style),
-        Span::raw(gap),
-    ])
+    let (key, name, gap) = match width {
+        PADDED_TABS_WIDTH.. => (format!(" {} ", screen.key()), format!("{name} "), ""),
+        // There is no room for a space after each digit.
+        FULL_TABS_WIDTH.. => (SUPERSCRIPTS[screen.key()].to_string(), name.to_owned(), " "),
+        _ => (format!("{} ", screen.key()), name.to_owned(), if is_current { " " } else { "" }),
+    };
+    Line::from(vec![Span::styled(key, number.patch(STRONG)), Span::styled(name, style), Span::raw(gap)])
 }
 
 fn tabs(app: &App, area: Rect) -> Vec<(Rect, Screen)> {

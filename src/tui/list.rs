@@ -54,6 +54,9 @@ pub struct Sorting {
 }
 
 impl Sorting {
+    /// For a table that marks no column as sorted.
+    pub const NONE: Sorting = Sorting { column: usize::MAX, descending: false };
+
     /// Sorts by this column in ascending order.
     pub fn by(column: usize) -> Sorting {
         Sorting { column, descending: false }

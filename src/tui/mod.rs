@@ -52,7 +52,6 @@ pub mod list;
 pub mod columns;
 pub mod widgets;
 pub mod grid;
-pub mod graph;
 pub mod tabs;
 pub mod keys;
 pub mod heat_map;

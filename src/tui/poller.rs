@@ -115,8 +115,8 @@ pub async fn complete_once(client: &Client, app: &mut App) {
 }
 
 async fn list_clients(client: &Client) -> Event {
-    let listed = nodenomad_view::clients::list(client).await;
-    Event::Clients(listed.map(|(list, _)| list).map_err(|error| error.to_string()))
+    let listed = nodenomad_admin::clients::list(client).await;
+    Event::Clients(listed.map(|outcome| outcome.result).map_err(|error| error.to_string()))
 }
 
 async fn poll(

@@ -23,6 +23,8 @@ pub const STRONG: Style = Style::new().add_modifier(Modifier::BOLD);
 /// The style of the selection.
 pub const SELECTED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
+pub const SUPERSCRIPTS: [char; 10] = ['⁰', '¹', '²', '³', '⁴', '⁵', '⁶', '⁷', '⁸', '⁹'];
+
 /// Colours of medium brightness, which are readable on dark and on light backgrounds. Red is left to failures.
 const NODE_COLORS: [u8; 10] = [33, 172, 35, 170, 99, 37, 100, 168, 67, 137];
 
@@ -116,7 +118,10 @@ fn to_ascii(c: char) -> char {
             _ => '#',
         },
         '\u{2800}' => ' ',
-        _ => '?',
+        _ => SUPERSCRIPTS
+            .iter()
+            .position(|digit| *digit == c)
+            .map_or('?', |digit| char::from(b'0' + digit as u8)),
     }
 }
 

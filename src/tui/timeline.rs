@@ -3,6 +3,7 @@
 //! [`Timeline`] is pure. [`Loader`] reads what it shows from the members' files, so it also works without a quorum.
 
 use std::future::pending;
+use std::ops::Range;
 use std::time::Duration;
 
 use crossterm::event::{KeyCode, KeyEvent};
@@ -13,17 +14,20 @@ use nodenomad_model::reports::load_history::{NODE_RESOLUTIONS, Window};
 use nodenomad_model::reports::timeline::NewestEvents;
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
 use nodenomad_net::wire::{EventQuery, PastClient, PastClientQuery};
-use nodenomad_view::history::{MetricsHistory, TimeSlot};
-use nodenomad_view::humanize::{datetime, short_duration};
+use nodenomad_view::history::{CURRENT_WINDOW_MS, MetricsHistory, TimeSlot};
+use nodenomad_view::humanize::datetime;
 
 use super::component::{Hint, Reaction};
-use super::graph::TimeAxis;
 use super::slot::Slot;
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 1440 * MINUTE_MS;
-/// The time windows that charts can show, in minutes.
+/// The time windows that charts can show, in minutes. They start with the second.
 const WINDOWS: [u64; 10] = [1, 2, 5, 15, 60, 180, 720, 1440, 3 * 1440, 14 * 1440];
+/// The charts of a young cluster show at least this much time.
+const SPAN_MIN_MS: u64 = 10_000;
+/// Samples arrive about once per second, so shorter slots would have random gaps.
+const SLOT_MIN_MS: u64 = 2_000;
 /// How far back the events and the cursor reach.
 const REACH_MS: u64 = 14 * DAY_MS;
 /// The cursor crosses the window in this many steps.
@@ -34,6 +38,8 @@ const POINTS: u32 = 240;
 const EVENTS_MAX: u32 = 500;
 /// Events are read again for this long, because a split is recorded with the time at which it started.
 const OVERLAP_MS: u64 = 15 * MINUTE_MS;
+/// The newest stored point that has been read can have ended this long ago.
+const STORE_DELAY_MS: u64 = 15_000;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 
 pub const HINTS: &[Hint] = &[
@@ -41,9 +47,10 @@ pub const HINTS: &[Hint] = &[
     Hint::new("↓ ↑", "event", "move the cursor to the previous or next event (j k)"),
 ];
 
+#[derive(Default)]
 pub struct Timeline {
-    /// Index into [`WINDOWS`].
-    window: usize,
+    /// How many steps the user has zoomed out.
+    zoom: isize,
     now_ms: u64,
     cursor_ms: Option<u64>,
     load: Option<StoredLoad>,
@@ -59,6 +66,13 @@ pub struct StoredLoad {
     pub points: Vec<LoadStep>,
     /// The members whose load is not included.
     pub missing: Vec<NodeId>,
+}
+
+/// What is known about one period of a chart.
+pub struct Load<'a> {
+    pub requests: Option<TimeSlot>,
+    /// The last stored point, which covers some time.
+    pub stored: Option<&'a LoadStep>,
 }
 
 /// What was read for one position of the cursor.
@@ -78,27 +92,13 @@ pub struct Update {
     pub moment: Option<Moment>,
 }
 
-impl Default for Timeline {
-    fn default() -> Timeline {
-        Timeline {
-            window: 1,
-            now_ms: 0,
-            cursor_ms: None,
-            load: None,
-            recent: Vec::new(),
-            read_at_ms: 0,
-            moment: None,
-        }
-    }
-}
-
 impl Timeline {
     pub fn window_ms(&self) -> u64 {
-        WINDOWS[self.window] * MINUTE_MS
+        WINDOWS[(self.zoom + 1) as usize] * MINUTE_MS
     }
 
     pub fn zoom(&mut self, by: isize) {
-        self.window = self.window.saturating_add_signed(by).min(WINDOWS.len() - 1);
+        self.zoom = (self.zoom + by).clamp(-1, WINDOWS.len() as isize - 2);
     }
 
     pub fn set_now(&mut self, now_ms: u64) {
@@ -143,7 +143,8 @@ impl Timeline {
         &self.recent
     }
 
-    fn all_events(&self) -> impl Iterator<Item = &TimelineEvent> {
+    /// Includes the older events that were read for the cursor.
+    pub fn all_events(&self) -> impl Iterator<Item = &TimelineEvent> {
         let oldest_ms = self.recent.last().map_or(u64::MAX, |event| event.at_ms);
         let earlier = self.moment.iter().flat_map(|moment| &moment.events);
         self.recent.iter().chain(earlier.filter(move |event| event.at_ms < oldest_ms))
@@ -178,51 +179,61 @@ impl Timeline {
         self.cursor_ms.map_or(self.now_ms, |cursor_ms| self.now_ms.min(cursor_ms + self.window_ms() / 4 * 3))
     }
 
-    /// Divides the window into `count` equal slots, oldest first.
-    pub fn slots(&self, live: &MetricsHistory, count: usize) -> Vec<TimeSlot> {
-        self.slots_until(live, self.end_ms(), self.window_ms(), count)
+    /// The part of the window that the charts show. It starts with the first data, or else with the cursor.
+    pub fn shown(&self, live: &MetricsHistory) -> Range<u64> {
+        let (end_ms, window_ms) = (self.end_ms(), self.window_ms());
+        let steps =
+            self.loads_until(live, end_ms, window_ms, (window_ms / SLOT_MIN_MS).min(POINTS.into()) as usize);
+        let empty = steps.iter().position(|load| load.requests.is_some()).unwrap_or(0);
+        let span_ms = (window_ms - window_ms * empty as u64 / steps.len() as u64).max(SPAN_MIN_MS);
+        end_ms.saturating_sub(span_ms).min(self.cursor_ms.unwrap_or(u64::MAX))..end_ms
     }
 
-    /// The load during the cursor's period.
-    pub fn at_cursor(&self, live: &MetricsHistory) -> Option<TimeSlot> {
-        self.period().and_then(|it| self.slots_until(live, it.to_ms, it.to_ms - it.from_ms, 1).pop())
+    /// Divides that part into equal periods, oldest first: at least one, and at most `count`.
+    pub fn loads(&self, live: &MetricsHistory, count: usize) -> Vec<Load<'_>> {
+        let Range { start, end } = self.shown(live);
+        self.loads_until(live, end, end - start, count.min(((end - start) / SLOT_MIN_MS) as usize).max(1))
     }
 
-    /// The live samples are finer, so a slot takes the stored points only if the samples cover less than half of it.
-    fn slots_until(&self, live: &MetricsHistory, end_ms: u64, span_ms: u64, count: usize) -> Vec<TimeSlot> {
-        let mut slots = live.slots(end_ms, span_ms, count);
-        let Some(StoredLoad { window, points, .. }) = &self.load else { return slots };
+    /// The load during the cursor's period, or else the current one.
+    pub fn selected(&self, live: &MetricsHistory) -> Load<'_> {
+        match self.period() {
+            Some(it) => self.loads_until(live, it.to_ms, it.to_ms - it.from_ms, 1).remove(0),
+            None => Load {
+                requests: Some(live.sum(self.now_ms, CURRENT_WINDOW_MS)).filter(|slot| !slot.is_unknown()),
+                ..self.loads_until(live, self.now_ms, CURRENT_WINDOW_MS, 1).remove(0)
+            },
+        }
+    }
+
+    fn loads_until(&self, live: &MetricsHistory, end_ms: u64, span_ms: u64, count: usize) -> Vec<Load<'_>> {
         let start_of = |slot: usize| end_ms.saturating_sub(span_ms) + span_ms * slot as u64 / count as u64;
-        let point = |at_ms: u64| at_ms.saturating_sub(window.start_ms) / window.step_ms;
-        for (n, slot) in slots.iter_mut().enumerate() {
+        let load = |(n, mut slot): (usize, TimeSlot)| {
             let (from_ms, to_ms) = (start_of(n), start_of(n + 1));
-            let mut stored = TimeSlot::default();
-            if slot.lasted_ms() * 2 < to_ms - from_ms && to_ms > window.start_ms {
-                let overlapping =
-                    points.iter().take(point(to_ms - 1) as usize + 1).skip(point(from_ms) as usize);
-                overlapping.for_each(|step| stored.add_stored(step));
+            // The live samples are finer, so the stored points replace them only if they cover less than half.
+            if slot.lasted_ms() * 2 < to_ms - from_ms {
+                let mut stored = TimeSlot::default();
+                self.points(from_ms, to_ms).for_each(|step| stored.add_stored(step));
+                slot = std::cmp::max_by_key(stored, slot, TimeSlot::lasted_ms);
             }
-            if stored.lasted_ms() > slot.lasted_ms() {
-                *slot = stored;
+            Load {
+                requests: Some(slot).filter(|slot| !slot.is_unknown()),
+                stored: self.points(from_ms.saturating_sub(STORE_DELAY_MS), to_ms).last(),
             }
-        }
-        slots
+        };
+        live.slots(end_ms, span_ms, count).into_iter().enumerate().map(load).collect()
     }
 
-    pub fn axis(&self) -> TimeAxis {
-        let (end_ms, span_ms) = (self.end_ms(), self.window_ms());
-        let position = |at_ms: u64| 1.0 - (end_ms as f64 - at_ms as f64) / span_ms as f64;
-        let label = |ago_ms: u64| match self.cursor_ms {
-            None if ago_ms == 0 => "now".to_owned(),
-            None => format!("-{}", short_duration(ago_ms)),
-            Some(_) => self.clock(end_ms.saturating_sub(ago_ms)),
-        };
-        let marks = self.all_events().map(|event| position(event.at_ms)).filter(|x| (0.0..=1.0).contains(x));
-        TimeAxis {
-            labels: [span_ms, span_ms / 2, 0].map(label),
-            marks: marks.collect(),
-            cursor: self.cursor_ms.map(position),
-        }
+    /// The stored points that overlap a period, without the empty ones.
+    fn points(&self, from_ms: u64, to_ms: u64) -> impl Iterator<Item = &LoadStep> {
+        let overlapping = self.load.iter().flat_map(move |StoredLoad { window, points, .. }| {
+            let [from_ms, to_ms] = [from_ms, to_ms].map(|ms| ms.saturating_sub(window.start_ms));
+            points
+                .iter()
+                .take(to_ms.div_ceil(window.step_ms) as usize)
+                .skip((from_ms / window.step_ms) as usize)
+        });
+        overlapping.filter(|step| step.covered_ms > 0)
     }
 
     /// Formats a time in UTC, with the day if that is not today.
@@ -241,7 +252,8 @@ impl Timeline {
 /// Reads what the timeline shows now.
 pub fn load_once(client: &Client, timeline: &Timeline) -> impl Future<Output = Update> + use<> {
     let (client, now_ms, period) = (client.clone(), timeline.now_ms, timeline.period());
-    let window = Window::covering(NODE_RESOLUTIONS, now_ms, timeline.end_ms(), timeline.window_ms(), POINTS);
+    let span_ms = timeline.window_ms() + STORE_DELAY_MS;
+    let window = Window::covering(NODE_RESOLUTIONS, now_ms, timeline.end_ms(), span_ms, POINTS);
     let from_ms = timeline.read_at_ms.saturating_sub(OVERLAP_MS).max(now_ms.saturating_sub(REACH_MS));
     let query = EventQuery {
         from_ms,
@@ -279,8 +291,8 @@ pub fn load_once(client: &Client, timeline: &Timeline) -> impl Future<Output = U
 pub struct Loader {
     client: Client,
     /// The window and the cursor of the read in progress, and of the last complete one.
-    reading: Slot<(usize, Option<u64>), Update>,
-    read: Option<(usize, Option<u64>)>,
+    reading: Slot<(isize, Option<u64>), Update>,
+    read: Option<(isize, Option<u64>)>,
 }
 
 impl Loader {
@@ -294,7 +306,7 @@ impl Loader {
         if timeline.now_ms == 0 {
             return pending().await;
         }
-        let view = (timeline.window, timeline.cursor_ms);
+        let view = (timeline.zoom, timeline.cursor_ms);
         let delay = if self.read == Some(view) { REFRESH_INTERVAL } else { Duration::ZERO };
         self.reading.sync(Some(&view), |_| {
             let update = load_once(&self.client, timeline);

@@ -171,6 +171,12 @@ pub fn bar(part: u64, whole: u64, width: usize) -> String {
     bar + &"░".repeat(left)
 }
 
+/// Like [`bar`], in segments that stay apart from those of the next line.
+pub fn segments(part: u64, whole: u64, width: usize) -> String {
+    let lit = ((part as f64 / whole.max(1) as f64 * width as f64).round() as usize).min(width);
+    "■".repeat(lit) + &"·".repeat(width - lit)
+}
+
 /// A gradient of colours from the 256-colour palette, which are visible on dark and on light backgrounds.
 #[derive(Clone, Copy)]
 pub struct Ramp(pub &'static [u8]);
@@ -195,6 +201,12 @@ pub fn meter(percent: u64, cells: usize, ramp: Ramp) -> Line<'static> {
         false => Span::styled("·", MUTED),
     };
     [Span::raw(format!("{percent:>3}% "))].into_iter().chain((0..cells).map(segment)).collect()
+}
+
+/// The braille character with these dots, which are numbered from 0 to 7, row by row.
+pub fn braille(is_set: impl Fn(usize) -> bool) -> char {
+    let bits = [0x01, 0x08, 0x02, 0x10, 0x04, 0x20, 0x40, 0x80].into_iter().enumerate();
+    char::from_u32(bits.filter(|(n, _)| is_set(*n)).fold(0x2800, |all, (_, bit)| all | bit)).unwrap_or(' ')
 }
 
 /// The levels of a sparkline, lowest first.

@@ -4,9 +4,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::Cluster;
 use crate::support::commands::{fails, run, succeeds};
 use crate::support::terminal::Terminal;
+use crate::support::{Cluster, program};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
@@ -89,10 +89,38 @@ async fn top_shows_a_lost_quorum_and_its_next_step_ends_the_outage() {
     top.wait_for(&["3 of 3 nodes up", "live"]);
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
     top.wait_for(&["✖ NO QUORUM", "next: start the missing nodes", "no response from n2", "↑read ?"]);
-    follow(&mut top, "4Activity");
+    follow(&mut top, "⁴Activity");
     top.wait_for(&["✖ NO QUORUM", "unknown without the meta leader"]);
     cluster.nodes[1..].iter_mut().for_each(|node| node.restart());
     top.wait_for(&["3 of 3 nodes up", "live"]);
+}
+
+#[test]
+fn top_shows_when_a_node_restarted_and_who_changed_a_setting() {
+    let mut cluster = Cluster::single();
+    let ann = cluster.dir().join("ann.toml");
+    succeeds(&cluster, "user add ann --role admin");
+    succeeds(&cluster, &format!("user cert ann --file {}", ann.display()));
+    let change = Command::new(program()).args(["config", "set", "slow_ms", "5", "-c"]).arg(ann).output();
+    assert!(change.unwrap().status.success());
+    cluster.nodes[0].kill();
+    cluster.nodes[0].restart();
+
+    let mut top = Terminal::start(cluster.command(&["top"]), 80, 24);
+    follow(&mut top, "⁴Activity");
+    top.wait_for(&["AGE", "n1 restarted", "slow_ms changed"]);
+    let mut selected = 0;
+    for (event, user) in [("n1 restarted", ""), ("slow_ms changed", " by ann")] {
+        let row = top.text().lines().skip(3).position(|line| line.contains(event)).unwrap();
+        top.press(&"\x1b[B".repeat(row - std::mem::replace(&mut selected, row)));
+        // The lower border of the details ends with the time and the user.
+        let end = format!("Z{user} ╯");
+        top.wait_for(&[&format!("│{event}"), &end]);
+        let screen = top.text();
+        let time = screen.split_once(&end).unwrap().0.rsplit_once(' ').unwrap().1.to_owned() + "Z";
+        let listed = succeeds(&cluster, &format!("events --since {time} --until {time}"));
+        assert!(listed.text().contains(event) && 1 + row < 10, "{listed:?}\n{screen}");
+    }
 }
 
 /// Presses a key once the screen shows its hint, which starts with the key's name.
@@ -101,7 +129,11 @@ fn follow(top: &mut Terminal, hint: &str) {
     top.press(match hint.split(' ').next().unwrap() {
         "enter" => "\r",
         "esc" => "\x1b",
-        key => &key[..1],
+        "¹Overview" => "1",
+        "⁴Activity" => "4",
+        "⁷Grid" => "7",
+        "⁹Keys" => "9",
+        key => key,
     });
 }
 
@@ -123,7 +155,7 @@ fn a_newcomer_operates_the_demo_with_only_the_keys_on_the_screen() {
 
     // Find the hot shard, and add a node for it.
     top.wait_for(&["hottest: s2"]);
-    follow(&mut top, "7Grid");
+    follow(&mut top, "⁷Grid");
     top.wait_for(&["▸s2", "CPU"]);
     follow(&mut top, "m move");
     top.wait_for(&["Press a to add a node"]);
@@ -144,7 +176,7 @@ fn a_newcomer_operates_the_demo_with_only_the_keys_on_the_screen() {
     top.wait_for(&["▲ undone"]);
 
     // Find and edit a key.
-    follow(&mut top, "9Keys");
+    follow(&mut top, "⁹Keys");
     follow(&mut top, "/ find");
     top.press("/config/banner");
     follow(&mut top, "enter go");
@@ -163,7 +195,7 @@ fn a_newcomer_operates_the_demo_with_only_the_keys_on_the_screen() {
     top.wait_for(&["Lima", "Oslo", "Tokyo"]);
     follow(&mut top, "esc close");
     top.wait_for(&["? help"]);
-    follow(&mut top, "1Overview");
+    follow(&mut top, "¹Overview");
     follow(&mut top, "q quit");
     assert_eq!(top.wait(), Some(0));
 }

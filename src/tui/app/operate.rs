@@ -77,6 +77,7 @@ impl App {
                 }
             }
             Change::Activity(control) => {
+                self.step(0);
                 let activity = self.selected_activity()?;
                 let Some(command) = activity.command(control) else {
                     let why = format!(

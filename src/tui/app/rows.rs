@@ -192,9 +192,11 @@ impl App {
     }
 
     /// Turns the default selection into an explicit one, so that it stays on the same row when new data
-    /// arrives. The grid and the clients follow their busiest row instead.
+    /// arrives. The grid and the clients follow their busiest row instead, and the activity list its first.
     pub(super) fn pin_selection(&mut self) {
-        if !matches!(self.screen, Screen::Grid | Screen::Clients) && !self.cursor().is_chosen() {
+        if !matches!(self.screen, Screen::Grid | Screen::Clients | Screen::Migrations)
+            && !self.cursor().is_chosen()
+        {
             self.step(0);
         }
     }

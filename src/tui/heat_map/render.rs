@@ -40,7 +40,14 @@ const TICK_COLUMNS: usize = 10;
 type Scale = [u64; SHADES.len()];
 
 impl HeatMap {
-    /// Draws at least the last `window_ms`.
+    /// How many of `height` lines the map uses.
+    pub fn lines(&self, height: u16) -> usize {
+        let rows = self.starts.len().max(1);
+        let each = (usize::from(height.saturating_sub(FIXED_LINES)) / rows).min(usize::from(height / 10));
+        usize::from(FIXED_LINES) + rows * each.clamp(1, ROW_LINES_MAX)
+    }
+
+    /// Draws at least the last `window_ms`, or the whole history if that is shorter.
     pub fn draw(&self, window_ms: u64, buffer: &mut Buffer, area: Rect) {
         let inside = pane(buffer, area, "Load by key range over time");
         let (Some(selected), Some(last)) = (self.selected_row(), self.history.last()) else {
@@ -52,7 +59,9 @@ impl HeatMap {
             Constraint::Length(FIGURES_COLUMNS),
         ])
         .areas(inside);
-        let step_ms = window_ms.div_ceil(u64::from(times.width.max(1)) * 1000).max(1) * 1000;
+        // The distance between the labels of the axis is a whole number of seconds.
+        let span_ms = window_ms.min(self.history.span_ms()).max(1);
+        let step_ms = span_ms.div_ceil(u64::from(times.width.max(1))).next_multiple_of(100);
         // Periods end at multiples of their length, so that past columns scroll without changing.
         let sample = |age: u64| {
             let until_ms = last.until_ms.next_multiple_of(step_ms).saturating_sub(age * step_ms);

@@ -130,6 +130,11 @@ impl History {
         self.0[at].from_ms -= removed.until_ms - removed.from_ms;
     }
 
+    /// The time from the first sample to the last.
+    pub fn span_ms(&self) -> u64 {
+        self.0.first().zip(self.last()).map_or(0, |(first, last)| last.until_ms - first.from_ms)
+    }
+
     pub fn last(&self) -> Option<&Sample> {
         self.0.last()
     }

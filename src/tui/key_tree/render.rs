@@ -18,6 +18,8 @@ use nodenomad_view::{escape, humanize};
 
 /// How long a key is marked after a write.
 const RECENT_MS: u64 = 5000;
+/// The panes keep this many rows, so that they do not change their size with every key press.
+const ROWS_MIN: usize = 6;
 const COLUMNS: &[Column] =
     &[Column::text("  NAME", 12, 0).growing(), Column::text("TYPE/SIZE", 10, 1), Column::number("TTL", 4, 2)];
 const HINTS: &[Hint] = &[
@@ -47,6 +49,19 @@ impl KeyTree {
             None if self.ranking.is_open => RANKING_HINTS,
             None => HINTS,
         }
+    }
+
+    /// How many lines the tree can fill. An edit and an enlarged value take all.
+    pub fn lines(&self, width: u16) -> usize {
+        let right = match &self.viewer {
+            _ if self.changed_draft().is_some() => return usize::MAX,
+            Some(Viewer { is_open: true, .. }) => return usize::MAX,
+            Some(Viewer { content: Some(Ok(content)), .. }) if !self.ranking.is_open => {
+                wrap(&content.lines, usize::from(width / 2).saturating_sub(2)).len()
+            }
+            _ => self.ranking.entries().len(),
+        };
+        self.window.entries.len().max(right + 2).max(ROWS_MIN) + 4
     }
 
     pub fn draw(&self, buffer: &mut Buffer, area: Rect) {

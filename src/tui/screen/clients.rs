@@ -42,7 +42,7 @@ pub fn draw(app: &App, buffer: &mut Buffer, list: Rect, below: Rect) {
 pub fn absence(app: &App) -> String {
     match &app.clients {
         None => "asking the nodes".to_owned(),
-        Some(Err(why)) => format!("unknown: {}", escape::cell(why.as_bytes())),
+        Some(Err(why)) => escape::cell(why.as_bytes()),
         Some(Ok(list)) if !list.clients.is_empty() => "no client matches the filter".to_owned(),
         Some(Ok(_)) => format!("no recent requests{}", omissions(app)),
     }

@@ -18,22 +18,33 @@ use super::{muted, plain, state, styled};
 use crate::theme::{STRONG, Severity, node_style};
 use crate::widgets::{LineWriter, pane};
 
-const TITLE: &str = "Links: round trip in ms, or lost heartbeats";
+const TITLE: &str = "Links: round trip in ms";
 /// The widths of a row's name and of a cell.
 const NAME_WIDTH: usize = 6;
 const CELL_WIDTH: usize = 7;
+/// The width for the causes of faults.
+const FAULTS_WIDTH: usize = 100;
 /// Round-trip times above this are marked, in microseconds.
 const SLOW_US: u64 = 50_000;
+
+/// The width that the pane needs.
+pub fn width(matrix: &LinkMatrix) -> usize {
+    let text = if matrix.links.iter().any(LinkView::is_faulty) { FAULTS_WIDTH } else { TITLE.len() + 4 };
+    text.max(3 + NAME_WIDTH + matrix.nodes.len() * CELL_WIDTH)
+}
 
 pub fn draw(matrix: &LinkMatrix, buffer: &mut Buffer, area: Rect) {
     // The border takes two lines and two columns, and the header takes one line.
     let rows = worst(matrix, usize::from(area.height.saturating_sub(3)), |link| link.from);
     let width = usize::from(area.width).saturating_sub(2 + NAME_WIDTH);
     let columns = worst(matrix, width / CELL_WIDTH, |link| link.to);
-    let title = match rows.len().min(columns.len()) < matrix.nodes.len() {
-        true => format!("{TITLE}; worst of {} nodes", matrix.nodes.len()),
-        false => TITLE.to_owned(),
-    };
+    let mut title = TITLE.to_owned();
+    if matrix.links.iter().any(|link| link.lost > 0) {
+        title += ", or lost heartbeats";
+    }
+    if rows.len().min(columns.len()) < matrix.nodes.len() {
+        title += &format!("; worst of {} nodes", matrix.nodes.len());
+    }
     let inside = pane(buffer, area, &title);
     let mut writer = LineWriter::new(buffer, inside);
     let name = |to: &u64| styled(format!("{:>CELL_WIDTH$}", NodeId(*to).to_string()), node_style(*to));

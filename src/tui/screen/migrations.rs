@@ -13,8 +13,8 @@ use super::{muted, plain, state, styled};
 use crate::app::App;
 use crate::columns::MIGRATIONS;
 use crate::grid;
-use crate::theme::{STRONG, Severity, SeverityStyle};
-use crate::widgets::{LineWriter, bar, pane, panel};
+use crate::theme::{STRONG, Severity, SeverityStyle, node_style};
+use crate::widgets::{LineWriter, bar, pane, panel, wrap};
 
 /// Width of a progress bar when there is enough space, in cells.
 const BAR_CELLS: usize = 12;
@@ -25,7 +25,11 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, list: Rect, below
         row(rows[at], model.now_ms)
     });
     if let Some(activity) = app.selected_activity() {
-        return details(activity, model, buffer, below);
+        let user = if activity.user.is_empty() { String::new() } else { format!(" by {}", activity.user) };
+        let note = muted(activity.started_at_ms.map(humanize::datetime).unwrap_or_default() + &user);
+        let inside = panel(buffer, below, styled(&activity.name, STRONG), note, Color::DarkGray);
+        let mut writer = LineWriter::new(buffer, inside);
+        return details(activity, model, inside.width).into_iter().for_each(|line| writer.line(line));
     }
     let inside = pane(buffer, below, "Activity");
     let mut writer = LineWriter::new(buffer, inside);
@@ -59,38 +63,34 @@ fn row(activity: &Activity, now_ms: u64) -> Vec<Line<'static>> {
     ]
 }
 
-fn details(activity: &Activity, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let user = if activity.user.is_empty() { String::new() } else { format!(" by {}", activity.user) };
-    let note = muted(activity.started_at_ms.map(humanize::datetime).unwrap_or_default() + &user);
-    let title = styled(format!("{}: {}", activity.name, activity.text), STRONG);
-    let inside = panel(buffer, area, title, note, Color::DarkGray);
-    let mut writer = LineWriter::new(buffer, inside);
-    if let Some(unknown) = model.unknown() {
-        writer.line(styled(unknown, Severity::Warning.style()));
-    }
-    if !activity.reason.is_empty() {
-        writer.text(&format!("reason: {}", activity.reason), 2);
-    }
+/// The lines that describe an activity in a pane of this inner width.
+pub fn details(activity: &Activity, model: &ViewModel, width: u16) -> Vec<Line<'static>> {
+    let text = |text: &str| wrap(text, width.into(), 2).into_iter().map(Line::from);
+    let reason =
+        if activity.reason.is_empty() { String::new() } else { format!("; reason: {}", activity.reason) };
+    let mut lines = Vec::from_iter(text(&format!("{}{reason}", activity.text)));
+    lines.extend(model.unknown().map(|unknown| styled(unknown, Severity::Warning.style()).into()));
     if let Some(migration) = model.migrations.iter().find(|it| Some(it.id) == activity.migration) {
-        for line in writer.wrap(&stages(migration), 0) {
-            writer.line(styled(line, STRONG));
-        }
+        lines.extend(text(&stages(migration)).map(|line| line.style(STRONG)));
         if migration.is_settled() {
             // The summary includes the cause of a rollback, and the undo command.
-            migration.summary(None).lines().for_each(|line| writer.text(line, 2));
-            return;
+            lines.extend(migration.summary(None).lines().flat_map(text));
+            return lines;
         }
-        write_progress(migration, &mut writer);
+        lines.push(progress(migration, width));
+        lines
+            .extend(migration.latency_summary().iter().flat_map(|it| text(&format!("client latency: {it}"))));
     }
     if !activity.detail.is_empty() {
-        writer.text(&format!("{}: {}", activity.state, activity.detail), 2);
+        lines.extend(text(&format!("{}: {}", activity.state, activity.detail)));
     }
     let commands: Vec<&str> = activity.controls.iter().map(|(_, command)| command.as_str()).collect();
     let hint = if commands.is_empty() { activity.hint.clone() } else { commands.join("; ") };
-    writer.text(&format!("try {hint}"), 4);
+    lines.extend(text(&format!("try {hint}")));
+    lines
 }
 
-fn write_progress(migration: &MigrationView, writer: &mut LineWriter<'_>) {
+fn progress(migration: &MigrationView, width: u16) -> Line<'static> {
     let (done, total) = migration.progress();
     let pace = migration.seconds_left.map_or(String::new(), |seconds| {
         format!(
@@ -100,9 +100,6 @@ fn write_progress(migration: &MigrationView, writer: &mut LineWriter<'_>) {
         )
     });
     let figures = format!("  {}{pace}", migration.progress_text());
-    let width = usize::from(writer.rest().width).saturating_sub(figures.chars().count());
-    writer.line(Line::from(vec![styled(bar(done, total, width), Severity::Busy.style()), plain(figures)]));
-    if let Some(latency) = migration.latency_summary() {
-        writer.text(&format!("client latency: {latency}"), 2);
-    }
+    let bar = bar(done, total, usize::from(width).saturating_sub(figures.chars().count()));
+    Line::from(vec![styled(bar, node_style(migration.target)), plain(figures)])
 }

@@ -1,12 +1,13 @@
-//! The nodes screen: each node's resource usage and replicas. Below the list are the links between nodes.
+//! The nodes screen: each node's resource usage and replicas. Below the list are the links between nodes,
+//! and their shares of the replicas.
 
 use nodenomad_view::humanize;
 use nodenomad_view::view_model::{NodeRow, ViewModel};
 use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
+use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::Line;
 
-use super::{cpu_gauge, disk_gauge, links, node_name, state};
+use super::{cpu_gauge, disk_gauge, links, node_name, ring, state};
 use crate::app::App;
 use crate::columns::NODES;
 use crate::grid;
@@ -14,9 +15,11 @@ use crate::grid;
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, list: Rect, below: Rect) {
     let rows = app.node_rows();
     grid::draw(buffer, list, NODES, app.sorted(), app.selected(), rows.len(), |at| row(rows[at], model));
-    if below.height > 0 {
-        links::draw(&model.links, buffer, below);
-    }
+    let spare = usize::from(below.width).saturating_sub(links::width(&model.links)) as u16;
+    let spare = if spare < ring::SIDE_COLUMNS { 0 } else { spare };
+    let [left, right] = Layout::horizontal([Constraint::Fill(1), Constraint::Length(spare)]).areas(below);
+    links::draw(&model.links, buffer, left);
+    ring::draw_nodes(model, buffer, right);
 }
 
 fn row(node: &NodeRow, model: &ViewModel) -> Vec<Line<'static>> {

@@ -2,23 +2,18 @@
 //!
 //! The findings and the lists take the lines that their content needs, and the charts take the rest.
 
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::jobs::job::migration::Stage;
-use nodenomad_model::reports::state::MigrationState;
-use nodenomad_view::humanize;
-use nodenomad_view::migration::MigrationView;
 use nodenomad_view::view_model::{HealthMessage, Topic, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Color;
 use ratatui::text::Line;
 
-use super::summaries::{self, job_line, stack};
-use super::trends::{LATENCY, REQUESTS};
+use super::summaries::{self, job_line, migration_line, stack};
+use super::trends::{self, P99, REQUESTS};
 use super::{cpu_gauge, disk_gauge, muted, node_id, plain, state, styled};
 use crate::app::App;
-use crate::theme::{STRONG, Severity, SeverityStyle, node_style};
-use crate::widgets::{LineWriter, bar, panel, wrap};
+use crate::theme::{STRONG, Severity, SeverityStyle};
+use crate::widgets::{LineWriter, panel, wrap};
 
 /// Minimum size for the full layout.
 const WIDTH_FULL: u16 = 76;
@@ -29,8 +24,7 @@ const CHART_LINES: u16 = 5;
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     match app.pane {
         1 => _ = findings(model, area.height, buffer, area),
-        2 => REQUESTS.draw(app, model, buffer, area),
-        3 => LATENCY.draw(app, model, buffer, area),
+        2 | 3 => trends::useful(app, model)[app.pane - 2].draw(app, model, buffer, area),
         _ if area.width < WIDTH_FULL || area.height < HEIGHT_FULL => list(app, model, buffer, area),
         _ => panes(app, model, buffer, area),
     }
@@ -46,13 +40,12 @@ fn panes(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
         summaries::prefixes(app),
         summaries::busiest_shards(model),
     ];
-    let chart = stack(&load, lines, buffer, left);
-    REQUESTS.draw(app, model, buffer, chart);
-    let moves = model.in_progress().map(|migration| migration_line(migration, usize::from(right.width - 2)));
-    let cluster =
-        [summaries::nodes(model), summaries::moves(model, moves.collect()), summaries::events(model)];
-    let chart = stack(&cluster, lines, buffer, right);
-    LATENCY.draw(app, model, buffer, chart);
+    let cluster = [summaries::nodes(model), summaries::moves(model, right.width), summaries::events(model)];
+    let charts = [stack(app, &load, lines, buffer, left), stack(app, &cluster, lines, buffer, right)];
+    trends::useful(app, model)
+        .iter()
+        .zip(charts)
+        .for_each(|(trend, area)| trend.draw(app, model, buffer, area));
 }
 
 /// A compact layout without borders for small terminals, with the most important lines first.
@@ -64,12 +57,12 @@ fn list(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     if let Some(more) = more.filter(|_| lines > 3) {
         writer.line(muted(format!("  {more}")));
     }
-    let (rates, p99) = (REQUESTS.current(app, model), LATENCY.current(app, model));
+    let (rates, p99) = (REQUESTS.figures(app, model), P99.figures(app, model));
     for (at, what) in ["read  ", "write "].into_iter().enumerate() {
         writer.line(vec![styled(what, STRONG), plain(format!("{:>5}/s  p99 {} ms", rates[at], p99[at]))]);
     }
     for migration in model.in_progress().take(lines / 4) {
-        writer.line(migration_line(migration, usize::from(area.width)));
+        writer.line(migration_line(migration, area.width));
     }
     for job in model.jobs.iter().take(lines / 4) {
         writer.line(job_line(job, area.width));
@@ -125,38 +118,4 @@ fn finding(message: &HealthMessage, width: usize) -> Vec<Line<'static>> {
         ),
     }
     lines
-}
-
-/// One line for a migration: its shard and nodes, progress, rate and remaining time.
-pub fn migration_line(migration: &MigrationView, width: usize) -> Line<'static> {
-    let (done, total) = migration.progress();
-    let rate = match migration.state {
-        MigrationState::Running if migration.stage == Stage::Transfer => {
-            format!("{}/s", humanize::short_size(migration.bytes_per_s))
-        }
-        MigrationState::Running => migration.stage.to_string(),
-        state => state.to_string(),
-    };
-    let left =
-        migration.seconds_left.map_or(String::new(), |seconds| humanize::short_duration(seconds * 1000));
-    let (route, rest) =
-        (route(migration), format!(" {:>3}% {rate:<7} {left:>4}", done.min(total) * 100 / total.max(1)));
-    let bar_width = width.saturating_sub(route.chars().count() + rest.chars().count() + 1).min(40);
-    Line::from(vec![
-        plain(format!("{:<4} ", ShardId(migration.shard).to_string())),
-        node_id(migration.source),
-        plain("→"),
-        node_id(migration.target),
-        styled(format!(" {}", bar(done, total, bar_width)), node_style(migration.target)),
-        plain(rest),
-    ])
-}
-
-pub fn route(migration: &MigrationView) -> String {
-    format!(
-        "{:<4} {}→{}",
-        ShardId(migration.shard).to_string(),
-        NodeId(migration.source),
-        NodeId(migration.target)
-    )
 }

@@ -10,9 +10,8 @@ use ratatui::layout::Rect;
 use ratatui::style::Style;
 use ratatui::text::Span;
 
-use super::overview::migration_line;
 use super::shards::replica_list;
-use super::summaries::hottest_text;
+use super::summaries::{hottest_text, migration_line};
 use super::{load_text, muted, plain, state, styled};
 use crate::app::App;
 use crate::list::first_visible_row;
@@ -151,7 +150,7 @@ fn details(model: &ViewModel, shard: &ShardRow, node: &NodeRow, buffer: &mut Buf
     let size = humanize::size(shard.view.bytes);
     let text = format!("  {size}, p99 {} ms, on {}", humanize::short_ms(shard.p99_us), replica_list(shard));
     match model.in_progress().find(|migration| migration.shard == shard.view.id) {
-        Some(migration) => writer.line(migration_line(migration, usize::from(inside.width))),
+        Some(migration) => writer.line(migration_line(migration, inside.width)),
         None => writer.line(vec![state(shard.state, &shard.status), plain(text)]),
     }
     let led = model.shards.iter().filter(|shard| shard.view.leader == Some(node.view.id));

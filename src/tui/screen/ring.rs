@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::jobs::job::migration::Stage;
 use nodenomad_model::reports::state::{MigrationState, NodeCondition};
 use nodenomad_model::schedule::ring::Ring;
 use nodenomad_model::wording::counted;
@@ -16,18 +15,27 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::{Line, Span};
 
 use super::ring_picture::{RingPicture, Sector, copied_percent};
-use super::{charts, muted, node_id, plain, state, styled};
+use super::{muted, node_id, plain, state, styled, summaries, trends};
 use crate::app::App;
-use crate::list::first_visible_row;
-use crate::theme::{MUTED, SELECTED, STRONG, SeverityStyle, node_style};
-use crate::widgets::{LineWriter, bar, fitted, pane};
+use crate::columns::Column;
+use crate::grid;
+use crate::list::Sorting;
+use crate::theme::{MUTED, STRONG, SeverityStyle, node_style};
+use crate::widgets::{LineWriter, fitted, pane, segments};
 
 /// Minimum widths of the ring's pane and of the panes beside it.
 const RING_COLUMNS: u16 = 24;
-const SIDE_COLUMNS: u16 = 34;
+pub const SIDE_COLUMNS: u16 = 34;
 const DETAIL_LINES: u16 = 6;
-/// If the list of shards leaves this many lines, they show the charts, in which the effect of a move is visible.
-const CHART_LINES: u16 = 12;
+/// Minimum height of a chart.
+const PANE_LINES: u16 = 4;
+const BAR_CELLS: u16 = 16;
+const SHARDS: &[Column] = &[
+    Column::text("", 5, 0),
+    Column::text("", 14, 0).growing(),
+    Column::number("", 4, 0),
+    Column::text("", BAR_CELLS, 1),
+];
 const LEGEND: &str = " outer: leader  inner: followers  █░ move ";
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
@@ -56,22 +64,33 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     }
 
     let node_lines = model.nodes.len().min(usize::from(area.height / 4).max(1)) as u16 + 3;
-    let moves = migrations.len().min(usize::from(area.height / 6)) as u16;
-    let move_lines = if moves == 0 { 0 } else { moves + 2 };
-    let rest = area.height.saturating_sub(node_lines + move_lines + DETAIL_LINES);
+    let moves = summaries::moves(model, right.width);
+    let free = area.height.saturating_sub(node_lines + DETAIL_LINES);
+    let move_lines = match moves.height((area.height / 6).into()) {
+        lines if lines + PANE_LINES > free => moves.height(free.saturating_sub(2).into()),
+        lines => lines,
+    };
+    // The charts show the effect of a move.
+    let rest = free.saturating_sub(move_lines);
     let spare = usize::from(rest).saturating_sub(sectors.len() + 2) as u16;
-    let chart_lines = if spare < CHART_LINES { 0 } else { spare };
-    let list_lines = if rest < 3 { 0 } else { rest - chart_lines };
-    let heights = [node_lines, move_lines, list_lines].map(Constraint::Length).into_iter();
-    let [nodes, moves, list, details, below] =
-        Layout::vertical(heights.chain([Constraint::Fill(1), Constraint::Length(chart_lines)])).areas(right);
-    if !below.is_empty() {
-        charts::draw(app, model, buffer, below);
-    }
+    let spare = if spare < PANE_LINES { 0 } else { spare };
+    let heights = [node_lines, move_lines, if rest < 3 { 0 } else { rest - spare }].map(Constraint::Length);
+    let [nodes, moving, list, details, charts] =
+        Layout::vertical(heights.into_iter().chain([Constraint::Fill(1), Constraint::Length(spare)]))
+            .areas(right);
+    let count = if spare < 3 * PANE_LINES { 1 } else { 2 };
+    trends::tile(&trends::useful(app, model)[..count], 1, app, model, buffer, charts);
     draw_nodes(model, buffer, nodes);
-    draw_moves(model, buffer, moves);
+    moves.draw(app, buffer, moving);
+    let inside = pane(buffer, list, &format!("Shards and their {measure}"));
     let format = if app.is_ring_by_load { short_count } else { short_size };
-    draw_list(&sectors, selected, format, buffer, list, &format!("Shards and their {measure}"));
+    let max = sectors.iter().map(|it| it.value).max().unwrap_or(0);
+    grid::draw(buffer, inside, SHARDS, Sorting::NONE, selected, sectors.len(), |at| {
+        let Sector { shard, value, .. } = sectors[at];
+        let style = shard.view.leader.map_or(shard.state.style(), node_style);
+        let (id, bar) = (ShardId(shard.view.id).to_string(), segments(value, max, BAR_CELLS.into()));
+        vec![styled(id, style), plain(&shard.range), plain(format(value)), styled(bar, style)]
+    });
     if let Some(at) = selected {
         draw_details(sectors[at].shard, model, buffer, details);
     }
@@ -95,9 +114,9 @@ fn caption(selected: &Sector<'_>, model: &ViewModel) -> Vec<Line<'static>> {
 }
 
 /// Draws each node's colour, and its actual and target share of the replicas.
-fn draw_nodes(model: &ViewModel, buffer: &mut Buffer, area: Rect) {
+pub fn draw_nodes(model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let mut nodes: Vec<&NodeRow> = model.nodes.iter().collect();
-    let (lines, mut title) = (usize::from(area.height.saturating_sub(3)), "Nodes".to_owned());
+    let (lines, mut title) = (usize::from(area.height.saturating_sub(3)), "Replicas by node".to_owned());
     if nodes.len() > lines {
         nodes.sort_by_key(|node| Reverse(node.share_permille.abs_diff(node.target_permille)));
         title = format!("{lines} of {} nodes, by imbalance", nodes.len());
@@ -118,58 +137,10 @@ fn draw_nodes(model: &ViewModel, buffer: &mut Buffer, area: Rect) {
         writer.line(vec![
             styled(format!("■ {}", fitted(&words.join(" "), name_width)), node_style(view.id)),
             plain(format!("{:>5}{share:>5}%{target:>6}% ", leads.count())),
-            styled(bar(*share_permille, max, (free - name_width).saturating_sub(1)), node_style(view.id)),
-        ]);
-    }
-}
-
-fn draw_moves(model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let mut moves: Vec<&MigrationView> = model.in_progress().collect();
-    moves.sort_by_key(|it| it.state != MigrationState::Running);
-    let inside = pane(buffer, area, &counted(moves.len(), "move", "moves"));
-    let mut writer = LineWriter::new(buffer, inside);
-    for it in moves {
-        let status = match it.state {
-            MigrationState::Running if it.stage == Stage::Transfer => {
-                format!("{}/s", short_size(it.bytes_per_s))
-            }
-            MigrationState::Running => it.stage.to_string(),
-            other => other.to_string(),
-        };
-        let (shard, percent) = (plain(format!("{} ", ShardId(it.shard))), copied_percent(it));
-        let mut line = Line::from(vec![shard, node_id(it.source), plain("→"), node_id(it.target)]);
-        let width = usize::from(inside.width).saturating_sub(line.width() + 15);
-        line.push_span(styled(format!(" {}", bar(percent, 100, width)), node_style(it.target)));
-        line.push_span(format!("{percent:>4}% {status}"));
-        writer.line(line);
-    }
-}
-
-/// Lists the shards around the selected one.
-fn draw_list(
-    sectors: &[Sector<'_>],
-    selected: Option<usize>,
-    format: fn(u64) -> String,
-    buffer: &mut Buffer,
-    area: Rect,
-    title: &str,
-) {
-    let inside = pane(buffer, area, title);
-    let last = sectors.iter().map(|it| it.shard.view.id).max().unwrap_or(0);
-    let max = sectors.iter().map(|it| it.value).max().unwrap_or(0);
-    let id_width = ShardId(last).to_string().len();
-    let free = usize::from(inside.width).saturating_sub(id_width + 7);
-    let range_width = free.min(30);
-    let first = first_visible_row(selected.unwrap_or(0), sectors.len(), inside.height.into());
-    let mut writer = LineWriter::new(buffer, inside);
-    for (at, Sector { shard, value, .. }) in sectors.iter().enumerate().skip(first).take(inside.height.into())
-    {
-        let style = shard.view.leader.map_or(shard.state.style(), node_style);
-        let id = format!("{:id_width$}", ShardId(shard.view.id).to_string());
-        writer.line(vec![
-            styled(id, if Some(at) == selected { style.patch(SELECTED) } else { style }),
-            plain(format!(" {} {:>4} ", fitted(&shard.range, range_width), format(*value))),
-            styled(bar(*value, max, free - range_width), style),
+            styled(
+                segments(*share_permille, max, (free - name_width).saturating_sub(1)),
+                node_style(view.id),
+            ),
         ]);
     }
 }

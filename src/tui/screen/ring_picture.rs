@@ -16,13 +16,12 @@ use ratatui::text::Line;
 
 use super::{node_id, plain, styled};
 use crate::theme::{MUTED, SELECTED, Severity, SeverityStyle, node_style, track_style};
+use crate::widgets::braille;
 
 /// The part of the radius that the tracks take.
 const DEPTH: f64 = 0.6;
 /// A sector that is shorter than this has no gaps at its ends and no label, in columns.
 const SECTOR_MIN: f64 = 4.0;
-/// The bits of a braille pattern, row by row.
-const DOTS: [u8; 8] = [0x01, 0x08, 0x02, 0x10, 0x04, 0x20, 0x40, 0x80];
 /// The block characters, by their quadrants. The lowest bit is the upper left one.
 const QUADRANTS: &str = " ▘▝▀▖▌▞▛▗▚▐▜▄▙▟█";
 
@@ -62,7 +61,7 @@ pub struct RingPicture<'a> {
 pub fn copied_percent(migration: &MigrationView) -> u64 {
     match migration.stage > Stage::Transfer {
         true => 100,
-        false => migration.bytes_done * 100 / migration.bytes_total.max(1),
+        false => (migration.bytes_done * 100 / migration.bytes_total.max(1)).min(100),
     }
 }
 
@@ -198,17 +197,15 @@ impl<'a> RingPicture<'a> {
 fn cell(dots: [Option<Paint>; 8]) -> Option<(char, Style)> {
     let count = |paint: &Paint| dots.iter().flatten().filter(|other| *other == paint).count();
     let paint = dots.into_iter().flatten().max_by_key(count)?;
-    let bits: u8 = dots.iter().zip(DOTS).filter(|(dot, _)| dot.is_some()).map(|(_, bit)| bit).sum();
-    let braille = |bits: u8| char::from_u32(0x2800 + u32::from(bits));
     match paint {
-        Paint::Replica(node) => Some((braille(bits)?, track_style(node))),
-        Paint::Unhealthy => Some((braille(bits & (DOTS[0] | DOTS[5]))?, MUTED)),
+        Paint::Replica(node) => Some((braille(|n| dots[n].is_some()), track_style(node))),
+        Paint::Unhealthy => Some((braille(|n| n % 5 == 0 && dots[n].is_some()), MUTED)),
         Paint::Copied(node) => {
             let quadrants =
                 [5, 4, 1, 0].into_iter().fold(0, |all, n| 2 * all + usize::from(dots[n] == Some(paint)));
             Some((QUADRANTS.chars().nth(quadrants)?, node_style(node)))
         }
-        _ if bits.count_ones() < 4 => None,
+        _ if dots.iter().flatten().count() < 4 => None,
         Paint::NoLeader => Some(('✖', Severity::Bad.style())),
         Paint::Pending(node) => Some(('░', node_style(node))),
     }

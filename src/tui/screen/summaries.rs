@@ -1,26 +1,29 @@
-//! The lists of the overview. Each is a pane that asks for the lines of its content, and names the screen with the rest.
+//! The lists of the overview and of side columns. Each is a pane that asks for the lines of its content, and names the screen with the rest.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::ShardId;
-use nodenomad_model::reports::state::NodeCondition;
+use nodenomad_model::jobs::job::migration::Stage;
+use nodenomad_model::reports::state::{MigrationState, NodeCondition};
 use nodenomad_view::activity::Activity;
 use nodenomad_view::humanize;
 use nodenomad_view::jobs::JobView;
+use nodenomad_view::migration::MigrationView;
 use nodenomad_view::view_model::{NodeRow, ShardRow, ViewModel};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::Color;
 use ratatui::text::Line;
 
-use super::{clients, cpu_gauge, disk_gauge, muted, node_name, plain, shards, state, styled};
+use super::ring_picture::copied_percent;
+use super::{clients, cpu_gauge, disk_gauge, muted, node_id, node_name, plain, shards, state, styled};
 use crate::app::App;
 use crate::columns::{CLIENTS, Column, SHARDS};
 use crate::grid;
 use crate::list::Sorting;
 use crate::tabs::Screen;
-use crate::theme::{STRONG, Severity, SeverityStyle};
+use crate::theme::{STRONG, Severity, SeverityStyle, node_style};
 use crate::widgets::{bar, panel};
 
 /// No terminal shows more rows than this in one pane.
@@ -44,7 +47,7 @@ const NODES: &[Column] = &[
 
 pub struct Summary {
     title: String,
-    screen: Screen,
+    pub screen: Screen,
     border: u8,
     columns: &'static [Column],
     rows: Vec<Vec<Line<'static>>>,
@@ -73,29 +76,31 @@ impl Summary {
     }
 
     /// The height of the pane with at most `rows` rows.
-    fn height(&self, rows: usize) -> u16 {
+    pub fn height(&self, rows: usize) -> u16 {
         match self.rows.len().min(rows) {
             0 => 0,
             rows => rows as u16 + 2 + grid::header_lines(self.columns),
         }
     }
 
-    fn draw(&self, buffer: &mut Buffer, area: Rect) {
+    pub fn draw(&self, app: &App, buffer: &mut Buffer, area: Rect) {
         let visible = usize::from(area.height.saturating_sub(2 + grid::header_lines(self.columns)));
         let note = match self.count.saturating_sub(visible) {
+            _ if self.screen == app.screen => String::new(),
             0 => format!("press {}", self.screen.key()),
             more => format!("{more} more: press {}", self.screen.key()),
         };
         let title = styled(self.title.as_str(), STRONG);
         let inside = panel(buffer, area, title, muted(note), Color::Indexed(self.border));
-        let unsorted = Sorting::by(usize::MAX);
-        grid::draw(buffer, inside, self.columns, unsorted, None, self.rows.len(), |at| self.rows[at].clone());
+        grid::draw(buffer, inside, self.columns, Sorting::NONE, None, self.rows.len(), |at| {
+            self.rows[at].clone()
+        });
     }
 }
 
 /// Stacks the panes at the bottom of `area` in at most `lines` lines, and returns the space above them. The last panes
 /// are the first to be omitted.
-pub fn stack(panes: &[Summary], lines: u16, buffer: &mut Buffer, area: Rect) -> Rect {
+pub fn stack(app: &App, panes: &[Summary], lines: u16, buffer: &mut Buffer, area: Rect) -> Rect {
     let (mut heights, mut left) = (vec![0; panes.len()], lines.min(area.height));
     for rows in ROWS_FIRST..=ROWS_MAX {
         for (pane, height) in panes.iter().zip(&mut heights) {
@@ -109,7 +114,7 @@ pub fn stack(panes: &[Summary], lines: u16, buffer: &mut Buffer, area: Rect) -> 
     let above = Rect { height: area.height - heights.iter().sum::<u16>(), ..area };
     let mut y = above.bottom();
     for (pane, height) in panes.iter().zip(heights) {
-        pane.draw(buffer, Rect { y, height, ..area });
+        pane.draw(app, buffer, Rect { y, height, ..area });
         y += height;
     }
     above
@@ -135,7 +140,7 @@ pub fn prefixes(app: &App) -> Summary {
     let rows = sums.into_iter().map(|(prefix, (share, per_s))| {
         vec![clients::share(share), format!("{}/s", clients::rate(per_s)).into(), prefix.to_owned().into()]
     });
-    Summary::new(("Prefixes by work".to_owned(), Screen::Heat, 60), PREFIXES, rows)
+    Summary::new(("Prefixes by work".to_owned(), Screen::Clients, 60), PREFIXES, rows)
 }
 
 pub fn busiest_shards(model: &ViewModel) -> Summary {
@@ -176,11 +181,39 @@ pub fn hottest_text(model: &ViewModel) -> Option<String> {
     ))
 }
 
-pub fn moves(model: &ViewModel, lines: Vec<Line<'static>>) -> Summary {
+/// The moves in progress, the running ones first. A small shard moves between two polls, so a move stays in the list
+/// while it can be undone.
+pub fn moves(model: &ViewModel, width: u16) -> Summary {
+    let mut moves = Vec::from_iter(model.in_progress());
+    moves.sort_by_key(|it| it.state != MigrationState::Running);
     let title =
-        if lines.is_empty() { "Moves".to_owned() } else { format!("Moves, {} in progress", lines.len()) };
-    let pane = Summary::new((title, Screen::Migrations, 66), TEXT, lines.into_iter().map(|line| vec![line]));
+        if moves.is_empty() { "Moves".to_owned() } else { format!("Moves, {} in progress", moves.len()) };
+    let mut done =
+        Vec::from_iter(model.migrations.iter().filter(|it| it.is_settled() && it.undo_left_ms > 0));
+    done.sort_by_key(|it| Reverse(it.id));
+    let rows = moves.into_iter().chain(done).map(|it| vec![migration_line(it, width.saturating_sub(2))]);
+    let pane = Summary::new((title, Screen::Migrations, 66), TEXT, rows);
     if model.unknown().is_some() { pane.or("unknown without the meta leader".to_owned()) } else { pane }
+}
+
+/// One line for a migration: its shard and nodes, progress, rate and, if it fits, remaining time.
+pub fn migration_line(it: &MigrationView, width: u16) -> Line<'static> {
+    let status = match it.state {
+        MigrationState::Running if it.stage == Stage::Transfer => {
+            format!("{}/s", humanize::short_size(it.bytes_per_s))
+        }
+        MigrationState::Running => it.stage.to_string(),
+        state => state.to_string(),
+    };
+    let (percent, left) =
+        (copied_percent(it), it.seconds_left.map(|seconds| humanize::short_duration(seconds * 1000)));
+    let left = if width < 38 { String::new() } else { format!("{:>4}", left.unwrap_or_default()) };
+    let rest = format!("{percent:>4}% {status:<8}{left}");
+    let shard = plain(format!("{:<3} ", ShardId(it.shard).to_string()));
+    let mut line = Line::from(vec![shard, node_id(it.source), plain("→"), node_id(it.target), plain(" ")]);
+    let bar = bar(percent, 100, usize::from(width).saturating_sub(line.width() + rest.len()));
+    line.extend([styled(bar, node_style(it.target)), plain(rest)]);
+    line
 }
 
 pub fn jobs(model: &ViewModel, width: u16) -> Summary {
@@ -209,7 +242,9 @@ pub fn events(model: &ViewModel) -> Summary {
     rows.sort_by_key(|row| Reverse(row.started_at_ms));
     let rows = rows.into_iter().map(|row| {
         let age = humanize::short_duration(model.now_ms.saturating_sub(row.started_at_ms.unwrap_or(0)));
-        let outcome = if row.state == "done" { String::new() } else { format!(", {}", row.state) };
+        // The text of an alert includes its state.
+        let is_plain = row.state == "done" || row.name == "alert";
+        let outcome = if is_plain { String::new() } else { format!(", {}", row.state) };
         let user = if row.user.is_empty() { String::new() } else { format!(" by {}", row.user) };
         let spans = [
             muted(format!("{age:>3} ")),

@@ -78,7 +78,7 @@ fn hot_range_its_split_and_the_new_leader_are_visible_in_ascii() {
     let before = ["cart/ ", ">user/01 ", "user/01 - (last key): load 600", "about 60%", "100% of all n2"];
     assert_shows(&ascii(&heat), &before);
     record(&mut heat, 10..20, &[400, 600], &sampled);
-    let after = ["###|n3###", "s2 (leader n3)", "60% of all n3", "-30s", ". 1+  : 75+  * 150+  # 300+"];
+    let after = ["###|n3###", "s2 (leader n3)", "60% of all n3", "-48s", ". 1+  : 75+  * 150+  # 300+"];
     assert_shows(&ascii(&heat), &after);
     heat.step(-1);
     assert_eq!(heat.selected_shard(), Some(1));

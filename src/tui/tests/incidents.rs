@@ -2,14 +2,11 @@
 
 use nodenomad_view::clients::{ClientList, ClientView};
 use nodenomad_view::view_model::ViewModel;
-use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
 use ratatui::style::{Color, Modifier};
 use tokio::time::Instant;
 
-use super::{EVERY, app, deliver, fixtures, frame, press};
+use super::{EVERY, app, deliver, fixtures, frame, press, render};
 use crate::app::{App, Effect, Event};
-use crate::draw::draw;
 use crate::theme::TerminalCapabilities;
 
 const SIZE: (u16, u16) = (80, 24);
@@ -90,13 +87,12 @@ async fn clients_are_requested_only_while_a_screen_shows_them() {
     press(&mut app, "0");
     assert_shows(&app, &["asking the nodes"]);
     app.update(Event::Clients(Err("no route".to_owned())), Instant::now());
-    assert_shows(&app, &["unknown: no route"]);
+    assert_shows(&app, &["│no route"]);
 }
 
 /// Whether the first two lines are red from edge to edge, and still stand out without colours.
 fn is_red(app: &App) -> bool {
-    let mut buffer = Buffer::empty(Rect::new(0, 0, SIZE.0, SIZE.1));
-    draw(app, &mut buffer);
+    let mut buffer = render(app, SIZE);
     let top = ..2 * usize::from(SIZE.0);
     let is_coloured = buffer.content[top].iter().all(|cell| cell.fg == Color::Indexed(160));
     TerminalCapabilities { coloured: false, ascii: true }.apply(&mut buffer);

@@ -66,10 +66,14 @@ fn press(app: &mut App, keys: &str) -> Option<Effect> {
     keys.chars().filter_map(|c| app.update(Event::Key(press(c)), Instant::now())).last()
 }
 
-fn frame(app: &App, (width, height): (u16, u16)) -> String {
+fn render(app: &App, (width, height): (u16, u16)) -> Buffer {
     let mut buffer = Buffer::empty(Rect::new(0, 0, width, height));
     draw(app, &mut buffer);
-    lines(&buffer)
+    buffer
+}
+
+fn frame(app: &App, size: (u16, u16)) -> String {
+    lines(&render(app, size))
 }
 
 #[tokio::test(start_paused = true)]
@@ -167,6 +171,17 @@ async fn no_list_of_the_overview_has_an_empty_line() {
             let lists =
                 &column[column.iter().position(|line| line.starts_with(first)).unwrap()..column.len() - 1];
             assert!(lists.iter().all(|line| !line.trim_matches(['│', ' ']).is_empty()), "{text}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_screen_is_drawn_at_every_small_size() {
+    let mut app = populated_app(true);
+    for keys in ["1", "2", "3", "4", "5", "6", "h", "7", "8", "9", "0"] {
+        press(&mut app, keys);
+        for width in [1, 20, 49, 50, 57, 58, 76, 150] {
+            (1..16).for_each(|height| drop(render(&app, (width, height))));
         }
     }
 }
@@ -346,8 +361,7 @@ async fn screens_render_in_ascii_without_colour() {
     let mut app = populated_app(false);
     for n in 0..=9 {
         press(&mut app, &n.to_string());
-        let mut buffer = Buffer::empty(Rect::new(0, 0, 120, 40));
-        draw(&app, &mut buffer);
+        let mut buffer = render(&app, if n % 2 == 0 { (80, 24) } else { (120, 40) });
         TerminalCapabilities { coloured: false, ascii: true }.apply(&mut buffer);
         let text = lines(&buffer);
         assert!(text.is_ascii() && !text.contains('?'.to_string().repeat(2).as_str()), "{text}");

@@ -54,7 +54,7 @@ fn the_grid_scrolls_to_the_hottest_shard_and_its_leader() {
     let mut app = app(false);
     deliver(&mut app, fixtures::healthy(40, 70), Instant::now());
     press(&mut app, "7");
-    assert_shows(&app, &["hottest: s70", "▸s70", "n31 up", "nodes 28–34/40", "0Clients", "q quit"]);
+    assert_shows(&app, &["hottest: s70", "▸s70", "n31 up", "nodes 28–34/40", "⁰Clients", "q quit"]);
     press(&mut app, "lg");
     assert_shows(&app, &["▸s0", "n32 up"]);
     press(&mut app, "H");

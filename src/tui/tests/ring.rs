@@ -2,23 +2,20 @@
 
 use nodenomad_net::wire::{MapReply, MigrationStatus, MonitorReply};
 use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
 use tokio::time::Instant;
 
-use super::{app, deliver, fixtures, press};
-use crate::draw::{draw, lines};
+use super::{app, deliver, fixtures, press, render};
+use crate::draw::lines;
 use crate::theme::{TerminalCapabilities, node_color};
 
 const SIZES: [(u16, u16); 2] = [(80, 24), (160, 48)];
 
 /// Draws the ring screen after these keys. `e` leaves only the ring.
-fn ring(cluster: &(MapReply, MonitorReply), keys: &str, (width, height): (u16, u16)) -> Buffer {
+fn ring(cluster: &(MapReply, MonitorReply), keys: &str, size: (u16, u16)) -> Buffer {
     let mut app = app(false);
     deliver(&mut app, cluster.clone(), Instant::now());
     press(&mut app, &format!("2{keys}"));
-    let mut buffer = Buffer::empty(Rect::new(0, 0, width, height));
-    draw(&app, &mut buffer);
-    buffer
+    render(&app, size)
 }
 
 /// Counts the cells in a node's colour whose characters are in a range.

@@ -57,7 +57,7 @@ fn assert_line(app: &App, parts: &[&str]) {
 #[tokio::test(start_paused = true)]
 async fn a_restart_and_a_changed_setting_are_found_with_their_times_and_user() {
     let mut app = after_the_night(Vec::new());
-    assert_line(&app, &["4", "Activity", "6", "Charts"]);
+    assert_line(&app, &["⁴Activity", "⁶Charts"]);
     press(&mut app, "4");
     assert_line(&app, &["slow_ms changed", "ann", "3h"]);
     assert_line(&app, &["n2 restarted", "5h"]);
@@ -76,10 +76,20 @@ async fn a_restart_and_a_changed_setting_are_found_with_their_times_and_user() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_events_do_not_scroll_the_activity_list_away_from_its_top() {
+    let mut app = after_the_night(Vec::new());
+    press(&mut app, "4");
+    deliver(&mut app, fixtures::healthy(3, 4), Instant::now());
+    let events = (0..30).map(|age| event(NOW_MS - age, "audit.change", format!("change {age} "))).collect();
+    apply(&mut app, Update { events: Some((NOW_MS, events)), ..Update::default() });
+    assert_line(&app, &["change 0 ", "done"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_cursor_shows_the_stored_load_and_the_clients_of_its_moment() {
     let mut app = after_the_night(Vec::new());
     press(&mut app, "6j");
-    assert_line(&app, &["Operations/s at 05:00:00: ? read"]);
+    assert_line(&app, &["Requests/s at 05:00:00  ↑read ?"]);
     let window = Window::covering(NODE_RESOLUTIONS, NOW_MS, NOW_MS - 3 * HOUR_MS, 120_000, 240);
     let step = LoadStep { covered_ms: 10_000, read_counts: vec![4200], ..LoadStep::default() };
     let load = StoredLoad { window, points: vec![step; window.points as usize], missing: vec![NodeId(3)] };
@@ -87,15 +97,30 @@ async fn the_cursor_shows_the_stored_load_and_the_clients_of_its_moment() {
     let clients = vec![client("etl", 3), client("web", 1)];
     let moment = Moment { period: app.timeline.period().unwrap(), clients, events: Vec::new() };
     apply(&mut app, Update { load: Some(load), events: None, moment: Some(moment) });
-    assert_line(&app, &["Operations/s at 05:00:00: 420 read", "without n3"]);
+    assert_line(&app, &["Requests/s at 05:00:00  ↑read 420"]);
+    assert_line(&app, &["04:59:30 – 05:01:30", "┴", "history lacks n3"]);
     assert_line(&app, &["75% etl"]);
 
     press_key(&mut app, KeyCode::Left);
-    assert_line(&app, &["Operations/s at 04:59:58: 420 read"]);
+    assert_line(&app, &["Requests/s at 04:59:58  ↑read 420"]);
     assert!(!frame(&app, SIZE).contains("etl"), "those are the clients of another moment");
     press_key(&mut app, KeyCode::Esc);
     press(&mut app, &"-".repeat(20));
-    assert_line(&app, &["-14d", "now"]);
+    assert_line(&app, &["last ", " of 14d"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn charts_fit_the_history_and_an_idle_cluster_shows_its_resources() {
+    assert_line(&after_the_night(Vec::new()), &["last 60s of 2m"]);
+    let (map, mut response) = fixtures::healthy(3, 4);
+    response.moments.iter_mut().for_each(|it| (it.read_counts, it.write_counts) = Default::default());
+    let mut app = app(false);
+    deliver(&mut app, (map, response), Instant::now());
+    let window = Window::covering(NODE_RESOLUTIONS, NOW_MS, NOW_MS, 120_000, 240);
+    let step = LoadStep { covered_ms: 10_000, cpu_ms: 300, memory_bytes: 5 << 20, ..LoadStep::default() };
+    let load = StoredLoad { window, points: vec![step; window.points as usize], missing: Vec::new() };
+    apply(&mut app, Update { load: Some(load), ..Update::default() });
+    assert_line(&app, &["↑cores 0.03  ↓memory 5.0M"]);
 }
 
 #[tokio::test(start_paused = true)]

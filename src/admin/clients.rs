@@ -3,24 +3,29 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use nodenomad_client::Client;
+use nodenomad_model::metadata::access::rate_limit::USER_LIMITS_SINCE;
 use nodenomad_model::reports::client_table::Protocol;
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{DisconnectRequest, UserLimitSet};
-use nodenomad_view::clients::{self, ClientList, NODE_TIMEOUT, missing_because, user_text};
+use nodenomad_view::clients::{ClientList, user_text};
 use nodenomad_view::humanize::format_duration;
 
 use super::error::{Error, ErrorKind};
+use super::members::{MEMBER_TIMEOUT, ask_all, warnings};
 use super::outcome::Outcome;
 use super::request::Request;
+use super::upgrade;
 
 /// A member whose clients are unknown is a warning, unless no member responds.
 pub async fn list(client: &Client) -> Result<Outcome<ClientList>, Error> {
-    let (list, warnings) =
-        clients::list(client).await.map_err(|error| Error::cluster("cannot list the clients", error))?;
-    Ok(Outcome::new(counted(list.clients.len(), "client", "clients"), list).warn(warnings))
+    let (client, mut loads) = (&client.with_timeout(MEMBER_TIMEOUT), Vec::new());
+    let (request, add) = (|node| client.clients(node), |_, found| loads.extend(found));
+    let missing = ask_all("cannot list the clients", client, request, add).await?;
+    let list = ClientList::new(loads, missing.iter().map(|(node, _)| node.0).collect());
+    let summary = counted(list.clients.len(), "client", "clients");
+    Ok(Outcome::new(summary, list).warn(warnings("cannot list the clients of", &missing)))
 }
 
 /// Sets a user's own rate limit, or lifts it if `requests_per_s` is `None`. The limits of the user's roles still apply.
@@ -36,6 +41,7 @@ pub async fn limit(
         let error = Error::new(ErrorKind::Refused, what).hint("nomad clients disconnect '' --address IP");
         return Err(error.because("only an authenticated user can have a limit"));
     }
+    upgrade::require(client, USER_LIMITS_SINCE, &what).await?;
     let duration_ms = duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1));
     let set = UserLimitSet {
         user: user.to_owned(),
@@ -76,20 +82,10 @@ pub async fn disconnect(
         );
     }
     let [user, address, protocol] = [user, address, protocol].map(str::to_owned);
-    let order = &DisconnectRequest { user, address, protocol, on_behalf_of: None };
-    let (client, members) = (&client.with_timeout(NODE_TIMEOUT), client.members());
-    let requests =
-        members.iter().map(|(node, _)| async move { (node, client.disconnect(*node, order.clone()).await) });
-    let (mut closed, mut warnings) = (0, Vec::new());
-    for (node, response) in join_all(requests).await {
-        match response {
-            Ok(count) => closed += count,
-            Err(error) if warnings.len() + 1 == members.len() => return Err(Error::cluster(what, error)),
-            Err(error) => {
-                warnings.push(format!("the connections to {node} may be open: {}", missing_because(&error)))
-            }
-        }
-    }
+    let order = DisconnectRequest { user, address, protocol, on_behalf_of: None };
+    let (client, mut closed) = (&client.with_timeout(MEMBER_TIMEOUT), 0);
+    let request = |node| client.disconnect(node, order.clone());
+    let missing = ask_all(&what, client, request, |_, count: u32| closed += count).await?;
     let summary = match closed {
         0 => format!("{name} has no such connection"),
         _ => format!(
@@ -97,5 +93,5 @@ pub async fn disconnect(
             counted(closed, "connection", "connections")
         ),
     };
-    Ok(Outcome::new(summary, closed).warn(warnings))
+    Ok(Outcome::new(summary, closed).warn(warnings("cannot close the connections to", &missing)))
 }

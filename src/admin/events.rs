@@ -4,13 +4,12 @@
 
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt};
 use tokio::time::timeout;
 
-use nodenomad_client::{self as client, Client};
+use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::reports::load_history::Window;
-use nodenomad_model::reports::timeline::{CLASS_SPLIT_REASON, NewestEvents, event};
+use nodenomad_model::reports::timeline::{NewestEvents, event};
 use nodenomad_model::wire::{LoadStep, TimelineEvent};
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::history_request::Query;
@@ -18,15 +17,9 @@ use nodenomad_net::wire::{EventQuery, HistoryReply, LoadQuery, PastClient, PastC
 use nodenomad_view::jobs::JobView;
 
 use super::error::Error;
+pub use super::members::{MEMBER_TIMEOUT, Missing, because};
+use super::members::{ask, ask_all, warnings};
 use super::outcome::Outcome;
-
-/// How long a member has to respond. A dead member delays every result by this much.
-pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of members that are queried at the same time.
-const CONCURRENT_MEMBERS: usize = 32;
-
-/// The members that returned no history, each with its error.
-pub type Missing = Vec<(NodeId, client::Error)>;
 
 #[derive(Debug)]
 pub struct EventList {
@@ -42,39 +35,26 @@ pub struct EventList {
 pub async fn list(client: &Client, query: EventQuery, within: Duration) -> Result<Outcome<EventList>, Error> {
     // The additional event shows whether the list is cut off.
     let (limit, query) = (query.limit as usize, EventQuery { limit: query.limit + 1, ..query });
-    let (mut newest, nodes) = (NewestEvents::new(limit + 1), members(client).await);
-    let node_count = nodes.len();
+    let mut newest = NewestEvents::new(limit + 1);
+    let _ = timeout(MEMBER_TIMEOUT, client.refresh()).await;
+    let request = |node| client.node_history(node, Query::Events(query.clone()), within);
     // A member of release 0.5.0 ignores some conditions.
-    let add = |reply: HistoryReply| newest.extend(reply.events.into_iter().filter(|it| query.selects(it)));
+    let add = |_, reply: HistoryReply| newest.extend(reply.events.into_iter().filter(|it| query.selects(it)));
     let (missing, jobs) = tokio::join!(
-        gather(client, nodes, Query::Events(query.clone()), within, add),
+        ask_all("cannot read the events", client, request, add),
         job_events(client, &query, within)
     );
-    let mut missing = missing?;
-    if !missing.is_empty() && missing.len() == node_count {
-        return Err(Error::cluster("cannot read the events", missing.swap_remove(0).1));
+    let missing = missing?;
+    let mut warnings = warnings("cannot read the events of", &missing);
+    match jobs {
+        Some(jobs) => newest.extend(jobs),
+        None => warnings.push("data jobs are not listed, because the meta leader did not respond".to_owned()),
     }
-    let no_jobs = jobs
-        .is_none()
-        .then(|| "data jobs are not listed, because the meta leader did not respond".to_owned());
-    newest.extend(jobs.into_iter().flatten());
     let mut events = newest.into_vec();
     let has_more = events.len() > limit;
     events.truncate(limit);
-    // The audit log has a placeholder for a caller that is no user, such as a node that joins.
-    events.iter_mut().filter(|it| it.user == "a stranger").for_each(|it| it.user.clear());
-    // Release 0.5.0 stored the prefix of the class.
-    for event in
-        events.iter_mut().filter(|it| it.kind == "shard.split" && it.reason.chars().any(|c| c == '`'))
-    {
-        CLASS_SPLIT_REASON.clone_into(&mut event.reason);
-    }
-    let warning = |(node, error): &(NodeId, client::Error)| {
-        format!("cannot read the events of {node}: {}", because(error))
-    };
-    let warnings: Vec<String> = missing.iter().map(warning).chain(no_jobs).collect();
-    Ok(Outcome::new(counted(events.len(), "event", "events"), EventList { events, has_more, missing })
-        .warn(warnings))
+    let summary = counted(events.len(), "event", "events");
+    Ok(Outcome::new(summary, EventList { events, has_more, missing }).warn(warnings))
 }
 
 /// The meta leader removes the keys that the user cannot read. Returns `None` if it does not respond.
@@ -132,28 +112,6 @@ pub async fn gather(
     within: Duration,
     mut add: impl FnMut(HistoryReply),
 ) -> Result<Missing, Error> {
-    let ask = |node: NodeId| {
-        let (client, query) = (client.clone(), query.clone());
-        async move { (node, client.node_history(node, query, within).await) }
-    };
-    let (mut responses, mut missing) =
-        (stream::iter(nodes).map(ask).buffered(CONCURRENT_MEMBERS), Vec::new());
-    while let Some((node, response)) = responses.next().await {
-        match response {
-            Ok(reply) => add(reply),
-            Err(error @ client::Error::Forbidden(_)) => {
-                return Err(Error::cluster("cannot read the history", error));
-            }
-            Err(error) => missing.push((node, error)),
-        }
-    }
-    Ok(missing)
-}
-
-/// Says why a member is missing.
-pub fn because(error: &client::Error) -> String {
-    match error {
-        client::Error::Unreachable(_) | client::Error::TimedOut(_) => "the node is not responding".to_owned(),
-        _ => error.cause().to_string(),
-    }
+    let request = |node| client.node_history(node, query.clone(), within);
+    ask("cannot read the history", nodes, request, |_, reply| add(reply)).await
 }

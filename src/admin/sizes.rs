@@ -5,10 +5,9 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 use nodenomad_client::Client;
 use nodenomad_model::data::key::{Database, KeyRange};
@@ -20,14 +19,14 @@ use nodenomad_view::browse::folder;
 use nodenomad_view::{escape, humanize};
 
 use super::error::{Error, ErrorKind};
+use super::members::{self, MEMBER_TIMEOUT};
 use super::outcome::Outcome;
+use super::upgrade;
 
 const SIZES_SINCE: ClusterVersion = ClusterVersion(6);
 /// The separators of paths and of Redis keys.
 pub const DELIMITERS_DEFAULT: &str = "/:";
 const RANGES_AT_ONCE: usize = 16;
-/// A node that is down delays the result by this long.
-const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default)]
 pub struct Sizes {
@@ -102,17 +101,18 @@ pub async fn measure(
     limit: usize,
 ) -> Result<Outcome<Sizes>, Error> {
     const FAILED: &str = "cannot measure the keys";
-    if !client.has_version(SIZES_SINCE).await.map_err(|error| Error::cluster(FAILED, error))? {
-        let error = Error::new(ErrorKind::NotReady, FAILED).hint("nomad upgrade");
-        return Err(error.because(format!("sizes require cluster version {SIZES_SINCE}")));
-    }
+    upgrade::require(client, SIZES_SINCE, FAILED).await?;
     let range_of = |prefix: &[u8]| {
         Database::default()
             .with_prefix(prefix)
             .map_err(|error| Error::new(ErrorKind::Invalid, FAILED).because(error))
     };
+    // The meta shard must not delay the sizes of the other shards for long.
+    let impatient = client.with_timeout(folder::CATALOG_TIMEOUT);
+    let (catalog, schemas) =
+        join(folder::catalog(client, folder::CATALOG_TIMEOUT), impatient.schemas()).await;
     // Unless the permissions divide the prefix, the nodes decide on all of it.
-    let mut parts = folder::catalog(client, folder::CATALOG_TIMEOUT).await.readable_prefixes;
+    let mut parts = catalog.readable_prefixes;
     parts.retain(|part| part.starts_with(prefix));
     if parts.is_empty() {
         parts.push(Bytes::copy_from_slice(prefix));
@@ -127,7 +127,7 @@ pub async fn measure(
     for database in (1..Database::COUNT).filter_map(Database::new).filter(|_| parts[0].is_empty()) {
         ranges.push((Kind::Database, database.number().to_string().into(), database.range()));
     }
-    match client.schemas().await {
+    match schemas {
         Err(error) => warnings.push(Error::cluster("cannot list the indexes", error).to_string()),
         Ok(schemas) => {
             for schema in
@@ -194,23 +194,18 @@ async fn sum(
 }
 
 async fn disks(client: &Client, prefix: &[u8], warnings: &mut Vec<String>) -> Vec<(NodeId, DiskUse)> {
-    let client = &client.with_timeout(NODE_TIMEOUT);
-    // Checked in advance, because the audit log would record each refusal.
+    let client = &client.with_timeout(MEMBER_TIMEOUT);
+    // Checked in advance, because the audit log would record a refusal by each node.
     let is_refused = |checked| matches!(checked, Err(nodenomad_client::Error::Forbidden(_)));
     if !prefix.is_empty() || is_refused(client.require_permissions(&[Verb::Monitor], &KeyRange::user()).await)
     {
         return Vec::new();
     }
-    let requests =
-        client.members().into_iter().map(|(node, _)| async move { (node, client.disk_use(node).await) });
     let mut disks = Vec::new();
-    for (node, response) in join_all(requests).await {
-        match response {
-            Ok(disk) => disks.push((node, disk)),
-            Err(error) => {
-                warnings.push(Error::cluster(format!("cannot measure the disk of {node}"), error).to_string())
-            }
-        }
+    let (request, add) = (|node| client.disk_use(node), |node, disk| disks.push((node, disk)));
+    match members::ask_all("cannot measure the disks", client, request, add).await {
+        Ok(missing) => warnings.extend(members::warnings("cannot measure the disk of", &missing)),
+        Err(error) => warnings.push(error.to_string()),
     }
     disks
 }

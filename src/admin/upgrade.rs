@@ -1,6 +1,7 @@
 //! Holds and finishes rolling upgrades.
 
 use nodenomad_client::Client;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{UpgradeRequest, UpgradeRequestKind};
 use nodenomad_view::upgrade::{self, UpgradeView};
@@ -11,6 +12,15 @@ use super::request::Request;
 
 pub async fn status(client: &Client) -> Result<UpgradeView, Error> {
     upgrade::view(client).await.map_err(|error| Error::cluster("cannot read the cluster version", error))
+}
+
+/// Fails with the message `what` if the cluster is below the version that an operation needs.
+pub(crate) async fn require(client: &Client, since: ClusterVersion, what: &str) -> Result<(), Error> {
+    if client.has_version(since).await.map_err(|error| Error::cluster(what, error))? {
+        return Ok(());
+    }
+    let cause = format!("this requires cluster version {since}");
+    Err(Error::new(ErrorKind::NotReady, what).because(cause).hint("nomad upgrade"))
 }
 
 /// Keeps the cluster version until [`finish`].

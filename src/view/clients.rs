@@ -1,9 +1,5 @@
 //! The clients that cause the cluster's load, summed over the members at which their requests enter.
 
-use std::time::Duration;
-
-use futures_util::future::join_all;
-use nodenomad_client::{Client, Error};
 use nodenomad_model::data::key::Key;
 use nodenomad_model::reports::client_table::merge;
 use nodenomad_model::reports::latency::FINE;
@@ -11,9 +7,6 @@ use nodenomad_model::wire::ClientLoad;
 use serde::Serialize;
 
 use crate::{escape, humanize};
-
-/// A node that is down delays the response by this long.
-pub const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct ClientList {
@@ -47,6 +40,13 @@ pub struct ClientView {
     pub limit_ends_in_ms: Option<u64>,
 }
 
+impl ClientList {
+    /// Sums the members' reports.
+    pub fn new(loads: Vec<ClientLoad>, unknown: Vec<u64>) -> ClientList {
+        ClientList { clients: views(merge(loads)), unknown }
+    }
+}
+
 impl ClientView {
     pub fn user_text(&self) -> String {
         user_text(&self.user)
@@ -67,41 +67,6 @@ impl ClientView {
 /// Escapes a client's user name for a terminal.
 pub fn user_text(user: &str) -> String {
     if user.is_empty() { "anonymous".to_owned() } else { escape::cell(user.as_bytes()) }
-}
-
-/// Asks every member. Also returns a warning for each member whose clients are unknown.
-///
-/// # Errors
-/// If no member has responded, or the caller lacks the permission `monitor`.
-pub async fn list(client: &Client) -> Result<(ClientList, Vec<String>), Error> {
-    let client = &client.with_timeout(NODE_TIMEOUT);
-    let requests =
-        client.members().into_iter().map(|(node, _)| async move { (node, client.clients(node).await) });
-    let (mut loads, mut unknown, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut failure, mut has_response) = (None, false);
-    for (node, response) in join_all(requests).await {
-        has_response |= matches!(response, Ok(_) | Err(Error::Invalid(_)));
-        match response {
-            Ok(found) => loads.extend(found),
-            Err(error) => {
-                unknown.push(node.0);
-                warnings.push(format!("the clients of {node} are unknown: {}", missing_because(&error)));
-                failure = failure.filter(|it| matches!(it, Error::Forbidden(_))).or(Some(error));
-            }
-        }
-    }
-    match failure.filter(|_| !has_response) {
-        Some(error) => Err(error),
-        None => Ok((ClientList { clients: views(merge(loads)), unknown }, warnings)),
-    }
-}
-
-/// Why a member has not served a valid request about its clients.
-pub fn missing_because(error: &Error) -> String {
-    match error {
-        Error::Invalid(_) => "it runs an older release".to_owned(),
-        _ => error.cause().to_string(),
-    }
 }
 
 fn views(loads: Vec<ClientLoad>) -> Vec<ClientView> {

@@ -41,13 +41,6 @@ struct Cached<T> {
     read_at: Option<Instant>,
 }
 
-/// Returns the view model with all findings. Without a quorum, it has the members' own reports.
-pub async fn collect(client: &Client, wait: LeaderWait) -> Result<ViewModel, Error> {
-    let mut model = observation::model(client, wait).await?;
-    Inspector::default().inspect(client, &mut model, |_| true).await;
-    Ok(model)
-}
-
 impl<T> Cached<T> {
     async fn refresh(&mut self, ttl: Duration, read: impl Future<Output = T>) {
         if self.read_at.is_none_or(|at| at.elapsed() >= ttl) {
@@ -57,6 +50,13 @@ impl<T> Cached<T> {
 }
 
 impl Inspector {
+    /// Returns the view model with all findings. Without a quorum, it has the members' own reports.
+    pub async fn collect(&self, client: &Client, wait: LeaderWait) -> Result<ViewModel, Error> {
+        let mut model = observation::model(client, wait).await?;
+        self.inspect(client, &mut model, |_| true).await;
+        Ok(model)
+    }
+
     /// Completes `model.messages`. They name only keys for which `is_readable` holds. A gateway connects as a node, so
     /// it must check its caller's permission there.
     pub async fn inspect(

@@ -97,7 +97,7 @@ fn run_to_end<T>(runtime: Runtime, command: impl Future<Output = T>) -> T {
 
 /// Boxes the future, because the combined future of all commands is large.
 #[inline(never)]
-fn run_boxed(
+pub fn run_boxed(
     command: Command,
     global: &crate::cluster::global::Global,
 ) -> futures_util::future::LocalBoxFuture<'_, CommandResult> {

@@ -1,14 +1,16 @@
 //! `nomad events`: lists what has happened in the cluster, and follows new events by polling.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use clap::builder::PossibleValuesParser;
 use nodenomad_admin::events::{self, MEMBER_TIMEOUT};
 use nodenomad_client::Client;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::reports::timeline::{KINDS, PAGE_EVENTS_MAX};
 use nodenomad_model::wire::TimelineEvent;
+use nodenomad_net::transport::quic::now_ms;
 use nodenomad_net::wire::EventQuery;
 use nodenomad_view::activity::{describe, one_line};
 use serde_json::{Value, json};
@@ -16,11 +18,11 @@ use serde_json::{Value, json};
 use crate::cluster::global::Global;
 use crate::cluster::node_arg::NodeArg;
 use crate::cluster::session;
-use crate::input::signals::Signals;
 use crate::input::time_arg::TimeArg;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format::{datetime, parse_duration};
+use crate::output::stdio;
 use crate::output::ui::{Format, Ui};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +46,7 @@ pub struct Events {
     until: Option<TimeArg>,
 
     /// Show only these kinds: alert, audit, cluster, job, migration, node, setting, shard, or one such as node.started
-    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = kind)]
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = kinds(), hide_possible_values = true)]
     kind: Vec<String>,
 
     /// Show only events that involve this node: its ID, name or address
@@ -91,21 +93,16 @@ impl Events {
         let (ui, client) = (global.ui(), session::connect(global).await?);
         query.node = NodeArg::optional(self.node, &client).await?.map(|node| node.0);
         if self.follow {
-            let mut signals = Signals::stop()?;
             return tokio::select! {
                 biased;
-                _ = signals.next() => Ok(Exit::Done),
+                () = stdio::stdout_closed() => Ok(Exit::Done),
                 ended = follow(&ui, &client, query) => ended,
             };
         }
         let list = ui.warned(events::list(&client, query, MEMBER_TIMEOUT).await?);
-        let events: Vec<Listed<'_>> = list.events.iter().rev().map(Listed).collect();
-        ui.list(
-            &events,
-            &["TIME", "KIND", "USER", "EVENT"],
-            |it| row(it.0).to_vec(),
-            |it| row(it.0).join("\t"),
-        )?;
+        let events = list.events.iter().rev().map(|it| Listed { json: to_json(it), cells: row(it) });
+        let header = ["TIME", "KIND", "USER", "EVENT"];
+        ui.list(&Vec::from_iter(events), &header, |it| it.cells.to_vec(), |it| it.cells.join("\t"))?;
         if let Some(oldest) = list.events.last().filter(|_| list.has_more) {
             ui.note(&format!("there are older events; to see them, add --until {}", datetime(oldest.at_ms)));
         }
@@ -157,13 +154,13 @@ async fn follow(ui: &Ui, client: &Client, mut query: EventQuery) -> CommandResul
     }
 }
 
-/// An event in the list's JSON output.
-struct Listed<'a>(&'a TimelineEvent);
-
-impl serde::Serialize for Listed<'_> {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serde::Serialize::serialize(&to_json(self.0), serializer)
-    }
+/// An event in JSON, and as a row.
+#[derive(serde::Serialize)]
+struct Listed {
+    #[serde(flatten)]
+    json: Value,
+    #[serde(skip)]
+    cells: [String; 4],
 }
 
 pub(crate) fn to_json(event: &TimelineEvent) -> Value {
@@ -191,20 +188,13 @@ fn row(event: &TimelineEvent) -> [String; 4] {
     ]
 }
 
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
-
 /// Like every other time, but a duration needs no minus sign.
 pub(crate) fn time(text: &str) -> Result<TimeArg, String> {
     parse_duration(text).map(TimeArg::Ago).or_else(|_| TimeArg::parse(text))
 }
 
-fn kind(text: &str) -> Result<String, String> {
-    match KINDS.split(' ').any(|kind| kind == text || kind.split('.').next() == Some(text)) {
-        true => Ok(text.to_owned()),
-        false => {
-            Err(format!("expected one of these, complete or up to its dot: {}", KINDS.replace(' ', ", ")))
-        }
-    }
+/// Each kind, and its part before the dot.
+fn kinds() -> PossibleValuesParser {
+    let groups = KINDS.split(' ').filter_map(|kind| kind.split('.').next());
+    PossibleValuesParser::new(BTreeSet::from_iter(groups.chain(KINDS.split(' '))))
 }

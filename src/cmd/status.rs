@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use nodenomad_admin::findings;
+use nodenomad_admin::findings::Inspector;
 use nodenomad_client::Client;
 use nodenomad_model::wording::counted;
+use nodenomad_view::cluster::Health;
 use nodenomad_view::humanize::short_duration;
 use nodenomad_view::observation::{self, LeaderWait};
 use nodenomad_view::probe;
 use nodenomad_view::severity::Severity;
-use nodenomad_view::view_model::{Topic, ViewModel};
+use nodenomad_view::view_model::{HealthMessage, Topic, ViewModel};
+use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
@@ -37,21 +39,32 @@ pub struct Status {
     watch: WatchArgs,
 }
 
+#[derive(Serialize)]
+struct StatusView<'a> {
+    #[serde(flatten)]
+    health: &'a Health,
+    findings: Vec<&'a HealthMessage>,
+}
+
 impl Status {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let client = session::connect(global).await?;
+        let (client, inspector) = (session::connect(global).await?, Inspector::default());
         let show_once = async |ui: &Ui| {
             let model = tokio::select! {
                 biased;
-                fetched = Box::pin(findings::collect(&client, LeaderWait::UntilTimeout)) => {
+                fetched = Box::pin(inspector.collect(&client, LeaderWait::UntilTimeout)) => {
                     fetched.or_fail(|| "cannot get the status of the nodes".to_owned())?
                 }
                 Some(reported) = Box::pin(model_if_leader_is_out_of_reach(&client)) => reported,
             };
             let health = &model.health;
             let verdict = if health.healthy { "healthy" } else { "not healthy" };
-            ui.show(health, || render(&model, verdict, ui.columns()), || verdict.to_owned())?;
+            ui.show(
+                &StatusView { health, findings: findings(&model).collect() },
+                || render(&model, verdict, ui.columns()),
+                || verdict.to_owned(),
+            )?;
             session::require_quorum(health.outage())?;
             Ok(if health.healthy { Exit::Done } else { Exit::No })
         };
@@ -67,6 +80,10 @@ async fn model_if_leader_is_out_of_reach(client: &Client) -> Option<ViewModel> {
     let model = observation::from_members(client, reports, None).ok()?;
     tokio::time::sleep(LEADER_GRACE).await;
     model.health.quorum.then_some(model)
+}
+
+fn findings(model: &ViewModel) -> impl Iterator<Item = &HealthMessage> {
+    model.messages.iter().filter(|it| it.state > Severity::Good && it.topic != Topic::Summary)
 }
 
 fn render(model: &ViewModel, verdict: &str, columns: Option<u16>) -> String {
@@ -122,14 +139,13 @@ fn render(model: &ViewModel, verdict: &str, columns: Option<u16>) -> String {
     if !health.redis.is_empty() {
         rows.push(("redis", health.redis.join(", ")));
     }
-    for finding in model.messages.iter().filter(|it| it.topic != Topic::Summary) {
+    for finding in findings(model) {
         let is_unhealthy = health.problems.iter().any(|problem| match problem.message() {
             Some(own) => own == finding,
             None => matches!(finding.topic, Topic::Shards(_)),
         });
         let label = match finding.state {
-            Severity::Good => continue,
-            Severity::Busy => "note",
+            Severity::Good | Severity::Busy => "note",
             Severity::Warning if !is_unhealthy => "warning",
             Severity::Warning | Severity::Bad => "problem",
         };

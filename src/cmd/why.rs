@@ -52,19 +52,17 @@ struct WhyView {
 
 impl Why {
     pub async fn run(self, global: &Global) -> CommandResult {
+        if let Why::Txn { txn: name } = &self {
+            return show(global, WhyView { sentences: txn::why::why(global, name).await? });
+        }
+        let client = session::connect(global).await?;
         let subject = match self {
-            Why::Txn { txn: name } => {
-                return show(global, WhyView { sentences: txn::why::why(global, &name).await? });
-            }
+            Why::Txn { .. } => unreachable!("handled above"),
             Why::Shard { id } => Subject::Shard(id.0),
-            Why::Node { id } => {
-                let client = session::connect(global).await?;
-                let subject = Subject::Node(id.id(&client).await?.0);
-                return show(global, WhyView { sentences: why::explain(&client, subject).await? });
-            }
+            Why::Node { id } => Subject::Node(id.id(&client).await?.0),
             Why::Migration { id } => Subject::Migration(id.0),
         };
-        show(global, WhyView { sentences: why::explain(&session::connect(global).await?, subject).await? })
+        show(global, WhyView { sentences: why::explain(&client, subject).await? })
     }
 }
 

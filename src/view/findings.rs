@@ -44,7 +44,7 @@ pub fn transactions(
             count(reported.of_key),
             key.as_deref().unwrap_or("one key")
         );
-        let hint = "reduce concurrent writes to that key, or split it into several keys";
+        let hint = "nomad clients; reduce concurrent writes to that key, or split it into several keys";
         all.push(HealthMessage::new(Topic::Contention(node), Severity::Busy, text, hint));
     }
     all

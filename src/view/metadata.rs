@@ -95,7 +95,12 @@ pub fn decode_record(name: &[u8], value: &[u8]) -> Option<Value> {
     }
     if under("_/users/") {
         let user = UserRecord::decode(value).ok()?;
-        return Some(json!({"name": user.name, "roles": user.roles, "created_at_ms": user.created_at_ms}));
+        let limit = user
+            .limit
+            .map(|it| json!({"requests_per_s": it.requests_per_s, "expires_at_ms": it.expires_at_ms}));
+        return Some(
+            json!({"name": user.name, "roles": user.roles, "created_at_ms": user.created_at_ms, "limit": limit}),
+        );
     }
     if under("_/roles/") {
         let role = RoleRecord::decode(value).ok()?;

@@ -1,10 +1,12 @@
 //! Every kind of finding leads somewhere: each case produces one, and runs the command that it prints.
 //!
 //! [`cases!`] matches all topics, so a new one does not compile without a case. A case causes its fault in the
-//! simulation, or edits the reports of a sound cluster where the fault is costly to cause. Commands are parsed by the
-//! real command line, and executed by the operations that it calls.
+//! simulation, or edits the reports of a sound cluster where the fault is costly to cause. The commands are those of
+//! the real command line, on a client of the simulation.
 
+use std::ffi::OsString;
 use std::future::ready;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,46 +14,51 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, TryStreamExt};
-use nodenomad_admin::findings::{Inspector, collect};
+use nodenomad_admin::findings::Inspector;
 use nodenomad_admin::why::{self, Subject};
-use nodenomad_admin::{access, backups, clients, cuts, nodes, outbox, recovery, scrubs, sizes, tokens};
+use nodenomad_admin::{backups, cuts, jobs, recovery};
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_client::{Client, RangeQuery};
+use nodenomad_cmd::cli::{self, Cli};
+use nodenomad_cmd::cluster::global::Simulation;
+use nodenomad_cmd::output::ui::{ColorChoice, Ui};
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::metadata::access::Verb;
-use nodenomad_model::metadata::backup::INTERVAL_MIN_MS;
+use nodenomad_model::metadata::backup::{INTERVAL_MIN_MS, LOG_KEEP_MIN_MS};
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::reports::capacity::DiskGrowth;
 use nodenomad_model::reports::why::NO_CHANGE;
-use nodenomad_model::wire::{BackupSchedule, CredentialKind, CredentialRecord};
+use nodenomad_model::wire::{BackupLog, BackupSchedule, CredentialKind, CredentialRecord};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
     AcceptRequest, AddressEvidence, AvailableWrite, BalanceNote, CheckFinding, DamageMark, DamageRecords,
-    ExpiringToken, MapReply, MonitorReply, MonitorRequest, NodeCheck, NodeEvidence, OldLock, ProcessorUse,
-    ScrubAge, SlowDisk, StalledJob, TransactionContention, backup_request, outbox_request,
+    ExpiringToken, MapReply, MonitorReply, MonitorRequest, NodeCheck, NodeEvidence, ProcessorUse, ScrubAge,
+    StalledJob, WorkerState, WorkerStatus, backup_request, outbox_request,
 };
+use nodenomad_replication::replica::directory;
 use nodenomad_simulation::machine::EXEC;
+use nodenomad_simulation::wire_client::{WireClient, prepare};
 use nodenomad_simulation::{World, for_seeds};
+use nodenomad_sql::views::{View, ViewQuery};
 use nodenomad_view::capacity::{self, Trend, Trends};
-use nodenomad_view::observation::LeaderWait;
+use nodenomad_view::observation::{self, LeaderWait};
 use nodenomad_view::view_model::{HealthMessage, Topic, ViewModel};
-use nodenomad_view::{findings, links};
-use serde_json::json;
-use tokio::task::spawn_local;
+use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep;
 
 use crate::backup::repository;
 use crate::owners::register_credential;
 use crate::query::restricted_client;
+use crate::storage::write_and_flush;
 
 const SECOND: Duration = Duration::from_secs(1);
 const GIB: u64 = 1 << 30;
 
-/// Defines a test for each topic, from the function with the same name in this module.
+/// Defines a test for each hint of each topic, from the function with the same name in this module.
 macro_rules! cases {
-    ($($topic:pat => $name:ident,)*) => {
+    ($($topic:pat => $($name:ident)|+,)*) => {
         #[allow(dead_code, reason = "the compiler checks that the match is exhaustive")]
         fn has_a_case(topic: &Topic) {
             match topic {
@@ -64,13 +71,13 @@ macro_rules! cases {
         mod hint_addresses {
             use super::*;
 
-            $(#[test]
+            $($(#[test]
             fn $name() {
                 for_seeds(concat!("findings::hint_addresses::", stringify!($name)), [1], |world| async move {
                     let case = Case { world, is_wanted: |topic| matches!(topic, $topic) };
                     let Followed = Box::pin(super::$name(case)).await;
                 });
-            })*
+            })+)*
         }
     };
 }
@@ -90,15 +97,15 @@ cases! {
     Topic::Links(_) => broken_link,
     Topic::Address(_) => unreachable_address,
     Topic::Lag(_) => lagging_replicas,
-    Topic::Drain(_) => drain,
+    Topic::Drain(_) => drain | drained_node,
     Topic::Outbox(_) => undelivered_write,
-    Topic::Check(..) => failed_check,
+    Topic::Check(..) => missing_files,
     Topic::SecondCluster => second_cluster,
     Topic::TimeAhead => time_ahead,
-    Topic::Damage(..) => damage,
+    Topic::Damage(..) => damage_in_repair | damage_without_a_quorum | damage_in_all_replicas,
     Topic::Scrubs => overdue_scrub,
     Topic::Shards(_) => missing_replicas,
-    Topic::Backups => late_backup,
+    Topic::Backups => late_backup | late_backup_log,
     Topic::Class(_) => full_class,
     Topic::Region(_) => dependence_on_a_region,
     Topic::DiskGrowth(_) => filling_disk,
@@ -107,7 +114,7 @@ cases! {
     Topic::HotShard(_) => hot_shard,
     Topic::StalledJob(_) => stalled_job,
     Topic::HistoryCut(_) => history_cut,
-    Topic::Worker(..) => feed_at_risk,
+    Topic::Worker(..) => feed_at_risk | view_without_an_owner | failing_tasks,
     Topic::Latency => latency_spike,
     Topic::Starved(_) => starved_host,
     Topic::DeadLetters => dead_letter,
@@ -139,6 +146,7 @@ struct Reports {
     map: MapReply,
     poll: MonitorReply,
     evidence: NodeEvidence,
+    workers: Vec<WorkerStatus>,
 }
 
 impl Case {
@@ -150,7 +158,7 @@ impl Case {
     async fn wait(&self, client: &Client) -> Found {
         let mut last = Err(String::new());
         for _ in 0..60 {
-            let model = Box::pin(collect(client, LeaderWait::Brief)).await;
+            let model = collect(client).await;
             if let Some(message) = model.as_ref().ok().and_then(|model| self.find(model)) {
                 return Found { client: client.clone(), message, edited: None };
             }
@@ -179,29 +187,34 @@ impl Case {
     /// Runs the command, after which the finding must be gone.
     async fn resolve(&self, client: &Client) -> Followed {
         let output = self.wait(client).await.run().await;
-        let is_gone = || async {
-            let model = Box::pin(collect(client, LeaderWait::Brief)).await;
-            model.is_ok_and(|model| self.find(&model).is_none())
-        };
-        self.world.until(&format!("the finding is gone after: {output}"), 30 * SECOND, is_gone).await;
+        self.wait_until_gone(client, &output).await
+    }
+
+    async fn wait_until_gone(&self, client: &Client, step: &str) -> Followed {
+        let is_gone = || async { collect(client).await.is_ok_and(|model| self.find(&model).is_none()) };
+        self.world.until(&format!("the finding is gone after: {step}"), 30 * SECOND, is_gone).await;
         Followed
     }
+}
+
+async fn collect(client: &Client) -> Result<ViewModel, nodenomad_client::Error> {
+    Box::pin(Inspector::default().collect(client, LeaderWait::Brief)).await
 }
 
 async fn edited_model(client: &Client, edit: impl FnOnce(&mut Reports)) -> ViewModel {
     sleep(2 * SECOND).await;
     let (mut poll, mut details) = client.monitor_with_details(MonitorRequest::default()).await.unwrap();
     let evidence = NodeEvidence { node: poll.node, ..NodeEvidence::default() };
-    let mut reports = Reports { map: poll.map.take().unwrap(), poll, evidence };
+    let mut reports = Reports { map: poll.map.take().unwrap(), poll, evidence, workers: Vec::new() };
     edit(&mut reports);
-    details.evidence = vec![reports.evidence];
+    (details.evidence, details.workers) = (vec![reports.evidence], reports.workers);
     let mut model = ViewModel::with_details(&reports.map, &reports.poll, &details);
     Inspector::default().inspect(client, &mut model, |_| true).await;
     model
 }
 
 impl Found {
-    /// The output of the hint's first command must contain each of `expected`.
+    /// The output of the hint's commands must contain each of `expected`.
     async fn shows(&self, expected: &[&str]) -> Followed {
         let output = self.run().await;
         let missing: Vec<_> = expected.iter().filter(|text| !output.contains(**text)).collect();
@@ -212,84 +225,73 @@ impl Found {
     /// The hint is a step outside of the cluster. `why node` must repeat it, if the finding is about a node.
     fn advises(&self, step: &str) -> Followed {
         let HealthMessage { hint, topic, .. } = &self.message;
-        assert!(hint.contains(step), "{:?}", self.message);
-        assert_commands_exist(hint);
+        assert!(hint.contains(step) && !hint.contains("nomad "), "{:?}", self.message);
         if let Some((node, model)) = topic.node().zip(self.edited.as_ref()) {
-            let text = why::findings_about(model, Subject::Node(node.0)).unwrap().join("\n");
+            let text = about(model, Subject::Node(node.0));
             assert!(text.contains(hint.as_str()), "{text}");
         }
         Followed
     }
 
+    /// Runs each command of the hint. After the first, a hint can also name a command without its arguments.
     async fn run(&self) -> String {
-        let hint = &self.message.hint;
-        assert_commands_exist(hint);
-        let line = hint[hint.find("nomad ").expect("the hint has a command")..].split(';').next().unwrap();
-        let parsed = match nodenomad_cmd::command().try_get_matches_from(line.split(' ')) {
-            Err(help) if help.kind() == ErrorKind::DisplayHelp => return help.to_string(),
-            parsed => parsed.unwrap_or_else(|error| panic!("`{line}` is not a command: {error}")),
-        };
-        let (noun, arguments) = parsed.subcommand().unwrap();
-        let (verb, arguments) = arguments.subcommand().unwrap_or(("", arguments));
-        let (client, last) = (&self.client, line.rsplit(' ').next().unwrap());
-        match (noun, verb) {
-            ("why", "node") => self.why(Subject::Node(last.parse::<NodeId>().unwrap().0)).await,
-            ("why", "shard") => self.why(Subject::Shard(last.parse::<ShardId>().unwrap().0)).await,
-            ("node", "links") => json!(links::fetch(client).await.unwrap()).to_string(),
-            ("node", "label") => {
-                let change = nodes::LabelChange { set: vec![last.to_owned()], remove: Vec::new() };
-                nodes::label(client, NodeId(1), change, nodes::Options::default()).await.unwrap().summary
-            }
-            ("clients", "") => json!(clients::list(client).await.unwrap().result.clients[0]).to_string(),
-            ("kv", "du") => {
-                format!("{:?}", sizes::measure(client, b"", &"/".into(), 10).await.unwrap().result)
-            }
-            ("outbox", "ls") => json!(outbox::list(client, 0, None).await.unwrap().result).to_string(),
-            ("feed", "ls") => format!("{:?}", client.feeds().await.unwrap()),
-            ("token", "new") => tokens::for_nodes(client, 60_000, 1).await.unwrap().result.command,
-            ("cert", "revoke") => tokens::revoke(client, last, false).await.unwrap().summary,
-            ("access", "enforce") => {
-                format!("would enforce: {}", access::preview_enforcement(client).await.unwrap().is_some())
-            }
-            ("backup", "schedule") => format!("{:?}", backups::status(client).await.unwrap().schedule),
-            ("backup", "now") => Box::pin(back_up(client)).await,
-            ("recover", "accept") => format!("{:?}", cuts::accept(client, last.parse().unwrap()).await),
-            ("shard", "scrub") => {
-                json!(scrubs::run(client, &[last.parse().unwrap()], |_| ()).await.unwrap().result).to_string()
-            }
-            ("shard", "recover") => {
-                let shards: Vec<ShardId> =
-                    arguments.get_many::<ShardId>("shards").unwrap().copied().collect();
-                let lost: Vec<NodeId> =
-                    line.split("--lost ").last().unwrap().split(' ').map(|id| id.parse().unwrap()).collect();
-                json!(recovery::plan(client, &shards, &lost).await.unwrap()).to_string()
-            }
-            _ => panic!("the test cannot execute `{line}`"),
+        let mut output = String::new();
+        for rest in self.message.hint.split("nomad ").skip(1) {
+            let line = rest.split([';', ',']).next().unwrap().replace("NODE", "n1").replace("USER", "root");
+            output += &match (line.split(' ').collect::<Vec<_>>().as_slice(), &self.edited) {
+                (["why", "node", id], Some(model)) => about(model, Subject::Node(id[1..].parse().unwrap())),
+                (["why", "shard", id], Some(model)) => about(model, Subject::Shard(id[1..].parse().unwrap())),
+                // The command writes real files on threads.
+                (["backup", "now", "LOCATION"], _) => Box::pin(back_up(&self.client)).await,
+                _ => match execute(&self.client, &line).await {
+                    Ok(printed) => printed,
+                    Err(help) if help.kind() == ErrorKind::DisplayHelp => help.to_string(),
+                    Err(it) if it.kind() == ErrorKind::MissingRequiredArgument && !output.is_empty() => {
+                        continue;
+                    }
+                    Err(error) => panic!("`nomad {line}` is not a command: {error}"),
+                },
+            };
+            output.push('\n');
         }
-    }
-
-    async fn why(&self, subject: Subject) -> String {
-        let sentences = match &self.edited {
-            Some(model) => why::findings_about(model, subject).unwrap(),
-            None => Box::pin(why::explain(&self.client, subject)).await.unwrap(),
-        };
-        let text = sentences.join("\n");
-        assert!(!text.contains(NO_CHANGE) && !text.contains("Try: nomad why"), "{text}");
-        text
+        let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
+        let leads_on =
+            !output.is_empty() && !output.contains(NO_CHANGE) && !output.contains("Try: nomad why");
+        assert!(leads_on, "{:?} prints {output}", self.message);
+        output
     }
 }
 
-/// Each `nomad` in a hint must be followed by a command.
-fn assert_commands_exist(hint: &str) {
-    let root = nodenomad_cmd::command();
-    for rest in hint.split("nomad ").skip(1) {
-        let mut words = rest.split([' ', ';', ',', ')']);
-        let command = words.next().and_then(|noun| root.find_subcommand(noun));
-        let is_complete = |it: &clap::Command, verb: &str| {
-            !it.is_subcommand_required_set() || verb == "--help" || it.find_subcommand(verb).is_some()
-        };
-        assert!(command.is_some_and(|it| is_complete(it, words.next().unwrap_or_default())), "{hint}");
-    }
+/// Runs a command line with `--yes`, and returns all that it prints.
+async fn execute(client: &Client, line: &str) -> Result<String, clap::Error> {
+    let args: Vec<OsString> = ["nomad"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
+    let Cli { mut global, command } = cli::parse(&args)?;
+    let ui = Ui::new(None, ColorChoice::Never, false, true).for_pane(1000);
+    global.simulation = Some(Simulation { client: client.clone(), ui: ui.clone() });
+    let failure = nodenomad_cmd::entry::run_boxed(command, &global).await.err();
+    Ok(ui.take_captured() + &failure.map(|it| it.one_line()).unwrap_or_default())
+}
+
+/// What `why` says about the findings of an edited model.
+fn about(model: &ViewModel, subject: Subject) -> String {
+    why::findings_about(model, subject).unwrap().join(" ")
+}
+
+/// Enforces permissions on a new node. Returns a user who has all of them, and one who can only monitor.
+async fn root_and_monitor(world: &World) -> (Client, Client) {
+    world.bootstrap().await;
+    let root = restricted_client(world, "root", &Verb::ALL.map(|verb| (verb.name(), ""))).await;
+    register_credential(world, "root").await;
+    (root, restricted_client(world, "eve", &[("monitor", "")]).await)
+}
+
+fn keep_writing(client: Client, value_bytes: usize) -> JoinHandle<()> {
+    spawn_local(async move {
+        loop {
+            let _ = client.put(b"key", vec![0; value_bytes]).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+    })
 }
 
 async fn back_up(client: &Client) -> String {
@@ -340,7 +342,10 @@ async fn lose_majority_of_a_shard(world: &World) -> (Client, Vec<NodeId>) {
 
 async fn shard_without_a_quorum(case: Case) -> Followed {
     let (client, _) = lose_majority_of_a_shard(&case.world).await;
-    case.wait(&client).await.shows(&[r#""shard":1"#]).await
+    case.wait(&client)
+        .await
+        .shows(&["shard s1 (", "source the replica on n", "to recover, add --apply"])
+        .await
 }
 
 async fn history_cut(case: Case) -> Followed {
@@ -361,7 +366,9 @@ async fn leader_out_of_reach(case: Case) -> Followed {
     case.world.transfer_all_leaders(&client, 0).await;
     let (address, client) = case.world.client_of("operator", &[2]).await;
     case.world.net.partition(&address, &case.world.machine(0).address, true);
-    case.wait(&client).await.advises("UDP")
+    case.wait(&client).await.advises("let UDP pass");
+    case.world.net.partition(&address, &case.world.machine(0).address, false);
+    case.wait_until_gone(&client, "UDP passes").await
 }
 
 async fn two_nodes(case: Case) -> Followed {
@@ -403,10 +410,9 @@ async fn filling_disk(case: Case) -> Followed {
     let growth = Some(DiskGrowth { bytes_per_ms: spare / 2.5 / hour_ms as f64, observed_ms: hour_ms });
     let trends = Trends::from([(1, Trend { growth: [growth, None], busy_processors: 0.0 })]);
     model.add_messages(capacity::forecasts(&model, &trends));
-    let found = case.take(&client, model);
-    let text = found.why(Subject::Node(1)).await;
+    let text = about(&model, Subject::Node(1));
     assert!(text.contains("n1: disk full in about 2h") && text.contains("Try: nomad kv du"), "{text}");
-    found.shows(&["big/"]).await
+    case.take(&client, model).shows(&["big/"]).await
 }
 
 async fn full_class(case: Case) -> Followed {
@@ -440,8 +446,12 @@ async fn dependence_on_a_region(case: Case) -> Followed {
 }
 
 async fn slow_disk(case: Case) -> Followed {
-    let disk = SlowDisk { sync_us: 900_000, ..SlowDisk::default() };
-    case.reported(|it| it.evidence.slow_disk = Some(disk)).await.advises("replace the disk")
+    let client = case.world.start_single_node().await;
+    let writer = keep_writing(client.clone(), 1);
+    case.world.machine(0).slow_down(1500);
+    let followed = case.wait(&client).await.shows(&["n1 write s2 alone key ok", "fsync"]).await;
+    writer.abort();
+    followed
 }
 
 async fn wrong_clock(case: Case) -> Followed {
@@ -457,25 +467,22 @@ async fn expiring_certificate(case: Case) -> Followed {
 }
 
 async fn expiring_token(case: Case) -> Followed {
-    case.world.bootstrap().await;
-    let root = restricted_client(&case.world, "root", &Verb::ALL.map(|verb| (verb.name(), ""))).await;
-    register_credential(&case.world, "root").await;
-    restricted_client(&case.world, "ann", &[("read", "")]).await;
+    let (root, _) = root_and_monitor(&case.world).await;
     // A simulated cluster has no CA, and so issues no token.
     let (id, kind) = ("0123456789abcdef".to_owned(), CredentialKind::CredentialToken.into());
-    let record = CredentialRecord { id: id.clone(), user: "ann".to_owned(), kind, ..Default::default() };
+    let record = CredentialRecord { id: id.clone(), user: "eve".to_owned(), kind, ..Default::default() };
     let key = SystemKey::Credential(id.clone());
     case.world.machine(0).node().requests.metadata.write(&key, &record, None).await.unwrap();
-    let token = ExpiringToken { id: id.clone(), user: "ann".to_owned(), left_ms: 3_600_000 };
+    let token = ExpiringToken { id: id.clone(), user: "eve".to_owned(), left_ms: 3_600_000 };
     let found = case.edit(&root, |it| it.evidence.expiring_tokens.push(token)).await;
-    found.shows(&[&format!("{id} can no longer be used")]).await
+    found.shows(&[&format!("revoked {id} and closed")]).await
 }
 
 async fn long_round_trip(case: Case) -> Followed {
     let client = case.world.start_cluster(3).await;
     case.world.net.set_latency(Duration::from_millis(175), Duration::from_millis(176));
     sleep(20 * SECOND).await;
-    case.wait(&client).await.shows(&[r#""round_trip_us":3"#]).await
+    case.wait(&client).await.shows(&["n1 - 3"]).await
 }
 
 /// Cuts the link between n2 and n3, and returns when the cluster can tell.
@@ -488,7 +495,7 @@ async fn cut_link(world: &World) -> Client {
 }
 
 async fn broken_link(case: Case) -> Followed {
-    case.wait(&cut_link(&case.world).await).await.shows(&[r#""state":"down""#]).await
+    case.wait(&cut_link(&case.world).await).await.shows(&["n2 n3 down"]).await
 }
 
 async fn lagging_replicas(case: Case) -> Followed {
@@ -497,7 +504,7 @@ async fn lagging_replicas(case: Case) -> Followed {
         let replicas = it.map.shards.iter().flat_map(|shard| &shard.replicas);
         it.evidence.lagging_replicas.extend(replicas.filter(|one| one.node == 3).map(|one| one.replica));
     });
-    found.await.shows(&[r#""state":"down""#]).await
+    found.await.shows(&["n2 n3 down"]).await
 }
 
 async fn unreachable_address(case: Case) -> Followed {
@@ -507,8 +514,16 @@ async fn unreachable_address(case: Case) -> Followed {
 
 async fn drain(case: Case) -> Followed {
     let client = case.world.start_cluster(3).await;
-    nodes::drain(&client, NodeId(3), nodes::Options { force: true, dry_run: false }).await.unwrap();
+    execute(&client, "node drain n3 --force").await.unwrap();
     case.wait(&client).await.shows(&["n3 is draining, ", "It still holds", "Try: nomad migrate ls"]).await
+}
+
+async fn drained_node(case: Case) -> Followed {
+    let client = case.world.start_cluster(4).await;
+    execute(&client, "node drain n4").await.unwrap();
+    let is_drained = || async { case.wait(&client).await.message.text == "n4 is drained" };
+    case.world.until("n4 is drained", 60 * SECOND, is_drained).await;
+    case.resolve(&client).await
 }
 
 /// Starts `count` nodes, which accept the writes under `a/` before they commit them.
@@ -530,7 +545,7 @@ async fn undelivered_write(case: Case) -> Followed {
     let client = with_available_writes(&case.world, 3).await;
     (1..3).for_each(|n| case.world.machine(n).cut_power());
     accept(&client, Change::Increment(1)).await;
-    case.wait(&client).await.shows(&[r#""pending":1"#]).await
+    case.wait(&client).await.shows(&["WRITES OLDEST", " n1 1 "]).await
 }
 
 async fn dead_letter(case: Case) -> Followed {
@@ -539,7 +554,7 @@ async fn dead_letter(case: Case) -> Followed {
     accept(&client, Change::Increment(1)).await;
     let found = case.wait(&client).await;
     assert!(found.message.text.starts_with("1 dead letter: "), "{:?}", found.message);
-    found.shows(&["a/text", "incr"]).await
+    found.shows(&["incr a/text"]).await
 }
 
 async fn failed(case: &Case, check: NodeCheck) -> Found {
@@ -547,8 +562,11 @@ async fn failed(case: &Case, check: NodeCheck) -> Found {
     case.reported(|it| it.evidence.findings.push(finding)).await
 }
 
-async fn failed_check(case: Case) -> Followed {
-    failed(&case, NodeCheck::Files).await.advises("join a node with empty directories")
+/// A node that runs cannot be removed before it is drained.
+async fn missing_files(case: Case) -> Followed {
+    let client = case.world.start_cluster(4).await;
+    case.world.machine(0).disk().remove_dir(Path::new("replicas")).unwrap();
+    case.wait(&client).await.shows(&["the backup is complete", "n1 is draining"]).await
 }
 
 async fn second_cluster(case: Case) -> Followed {
@@ -559,32 +577,63 @@ async fn time_ahead(case: Case) -> Followed {
     failed(&case, NodeCheck::Time).await.advises("timedatectl")
 }
 
-async fn damage(case: Case) -> Followed {
+/// Reports damage in one of the first `voters` replicas of s1, and omits the others.
+async fn damaged(case: &Case, voters: usize) -> Found {
     let client = case.world.start_cluster(3).await;
     let found = case.edit(&client, |it| {
-        let shard = it.map.shards.iter().find(|shard| shard.shard == 1).unwrap();
+        let shard = it.map.shards.iter_mut().find(|shard| shard.shard == 1).unwrap();
+        shard.replicas.truncate(voters);
         let marks =
             vec![DamageMark { shard: 1, replica: shard.replicas[0].replica, ..DamageMark::default() }];
         it.evidence.damage = Some(DamageRecords { marks, ..DamageRecords::default() });
     });
-    found.await.shows(&["damage in s1; it is being repaired"]).await
+    found.await
+}
+
+async fn damage_in_repair(case: Case) -> Followed {
+    damaged(&case, 3).await.shows(&["damage in s1; it is being repaired"]).await
+}
+
+async fn damage_without_a_quorum(case: Case) -> Followed {
+    damaged(&case, 2).await.shows(&["shard 1 ", "ROLE STATE"]).await
+}
+
+async fn damage_in_all_replicas(case: Case) -> Followed {
+    let (client, machine) = (case.world.start_single_node().await, case.world.machine(0));
+    write_and_flush(&case.world, &client, &["a"]).await;
+    let replica = case.world.replica(0, ShardId(1)).unwrap().id;
+    machine.disk.borrow().flip_bit(&machine.run_files(&directory(ShardId(1), replica))[0], 5000, 0);
+    execute(&client, "shard scrub s1").await.unwrap();
+    case.wait(&client).await.shows(&["1 damaged", "shard s1 (", "to recover, add --apply"]).await
 }
 
 async fn overdue_scrub(case: Case) -> Followed {
     let age = ScrubAge { oldest_shard: 2, oldest_at_ms: 1, unscrubbed: 0, interval_ms: 1 };
-    case.reported(|it| it.evidence.scrub_age = Some(age)).await.shows(&[r#""shard":2"#, "sound"]).await
+    case.reported(|it| it.evidence.scrub_age = Some(age)).await.shows(&["2 sound"]).await
 }
 
-async fn late_backup(case: Case) -> Followed {
+/// Starts a node that can write backups, and returns their location.
+async fn with_backups(world: &World) -> (Client, String) {
     let (repository, _) = repository().await;
     let place = repository.location.name().to_owned();
     let open = Arc::new(move |_| ready(Ok(repository.clone())).boxed());
-    case.world.services.borrow_mut().backups = Some(open);
-    let client = case.world.start_single_node().await;
+    world.services.borrow_mut().backups = Some(open);
+    (world.start_single_node().await, place)
+}
+
+async fn late_backup(case: Case) -> Followed {
+    let (client, place) = with_backups(&case.world).await;
     let schedule = BackupSchedule { place: place.clone(), every_ms: INTERVAL_MIN_MS, ..Default::default() };
     backups::set_schedule(&client, schedule).await.unwrap();
     let found = case.edit(&client, |it| it.poll.now_ms += 10 * INTERVAL_MIN_MS).await;
-    found.shows(&[&place]).await
+    found.shows(&[&format!("to {place}"), "backup"]).await
+}
+
+async fn late_backup_log(case: Case) -> Followed {
+    let (client, place) = with_backups(&case.world).await;
+    let log = BackupLog { place: place.clone(), keep_ms: LOG_KEEP_MIN_MS, ..Default::default() };
+    backups::set_log(&client, log).await.unwrap();
+    case.edit(&client, |it| it.poll.now_ms += 3_600_000).await.shows(&[&place]).await
 }
 
 async fn no_backup(case: Case) -> Followed {
@@ -592,7 +641,7 @@ async fn no_backup(case: Case) -> Followed {
 }
 
 async fn unenforced_permissions(case: Case) -> Followed {
-    case.wait(&case.world.start_single_node().await).await.shows(&["would enforce: true"]).await
+    case.wait(&case.world.start_single_node().await).await.shows(&["would lose permissions"]).await
 }
 
 /// Few scans make a shard hot, so the finding must not call its figure operations.
@@ -627,30 +676,58 @@ async fn feed_at_risk(case: Case) -> Followed {
     sleep(55 * SECOND).await;
     let found = case.wait(&client).await;
     assert!(found.message.text.starts_with("feed orders is at risk of breaking"), "{:?}", found.message);
-    found.shows(&["orders", "lag"]).await
+    found.shows(&["LAG HELD KEEP", "orders "]).await
+}
+
+async fn create_view(client: &Client) {
+    let query = ViewQuery::parse("SELECT count(*) FROM 'big/'").unwrap();
+    View::create(client, "total", &query, "v/").await.unwrap().wait_for(client, None).await.unwrap();
+}
+
+async fn view_without_an_owner(case: Case) -> Followed {
+    case.world.services.borrow_mut().views = true;
+    let (root, _) = root_and_monitor(&case.world).await;
+    create_view(&restricted_client(&case.world, "ann", &[("read", ""), ("write", "")]).await).await;
+    execute(&root, "user rm ann").await.unwrap();
+    case.resolve(&root).await
+}
+
+async fn failing_tasks(case: Case) -> Followed {
+    case.world.services.borrow_mut().views = true;
+    case.world.services.borrow_mut().jobs = true;
+    let client = case.world.start_single_node().await;
+    create_view(&client).await;
+    client.apply_schema(r#"{"title": "person", "x-prefix": "p/"}"#).await.unwrap();
+    client.put(b"old/1", "").await.unwrap();
+    execute(&client, "kv del --prefix old/").await.unwrap();
+    let job = jobs::list(&client).await.unwrap().iter().map(|job| job.id).max().unwrap().to_string();
+    for (kind, subject, shown) in [
+        ("view", "total", "TARGET total "),
+        ("schema", "person", "person"),
+        ("job", job.as_str(), "old/"),
+        ("planner", "", "planner has stopped: a fault. Try: see the node's log"),
+    ] {
+        let (kind, subject, detail) = (kind.to_owned(), subject.to_owned(), "a fault".to_owned());
+        let state = WorkerState::WorkerStopped.into();
+        let task = WorkerStatus { node: 1, kind, subject, state, detail, for_ms: 0 };
+        case.edit(&client, |it| it.workers.push(task)).await.shows(&[shown]).await;
+    }
+    Followed
 }
 
 async fn latency_spike(case: Case) -> Followed {
     let operator = case.world.start_single_node().await;
-    let write = |client: Client, value_bytes: usize| {
-        spawn_local(async move {
-            loop {
-                client.put(b"key", vec![0; value_bytes]).await.unwrap();
-                sleep(Duration::from_millis(100)).await;
-            }
-        })
-    };
-    let mut writers = vec![write(case.world.client("calm").await, 1)];
+    let mut writers = vec![keep_writing(case.world.client("calm").await, 1)];
     sleep(40 * SECOND).await;
     let heavy = case.world.client("heavy").await;
-    writers.extend((0..4).map(|_| write(heavy.clone(), 1000)));
+    writers.extend((0..4).map(|_| keep_writing(heavy.clone(), 1000)));
     sleep(10 * SECOND).await;
-    assert_eq!(case.find(&collect(&operator, LeaderWait::Brief).await.unwrap()), None);
+    assert_eq!(case.find(&collect(&operator).await.unwrap()), None);
     case.world.machine(0).slow_down(300);
     let found = case.wait(&operator).await;
     let text = &found.message.text;
     assert!(text.starts_with("write p99 is ") && text.contains("; heavy (native"), "{text}");
-    let followed = found.shows(&[r#""user":"heavy""#]).await;
+    let followed = found.shows(&["PREFIX heavy "]).await;
     writers.iter().for_each(|writer| writer.abort());
     followed
 }
@@ -663,57 +740,45 @@ async fn starved_host(case: Case) -> Followed {
         assert_eq!(case.find(&model), None, "{used} used, {idle} idle");
     }
     let found = case.edit(&client, |it| it.evidence.processors = using(0.5, 0.02)).await;
-    assert!(found.why(Subject::Node(1)).await.contains("n1 gets 0.5 of 2.0 processors"));
+    assert!(
+        about(found.edited.as_ref().unwrap(), Subject::Node(1)).contains("n1 gets 0.5 of 2.0 processors")
+    );
     found.advises("stop other programs")
 }
 
-async fn contention(case: &Case, reported: TransactionContention) -> Found {
-    let client = case.world.start_single_node().await;
-    let mut model = edited_model(&client, |_| ()).await;
-    model.add_messages(findings::transactions(NodeId(1), &reported, |_| true));
-    case.take(&client, model)
-}
-
+/// The name of a transaction contains a key, so a user who cannot read that key gets another hint.
 async fn old_lock(case: Case) -> Followed {
-    let old_locks = vec![OldLock { shard: 1, held_ms: 5000, ..OldLock::default() }];
-    let found = contention(&case, TransactionContention { old_locks, ..Default::default() }).await;
-    found.shows(&["has held locks in s1"]).await
+    let (root, monitor) = root_and_monitor(&case.world).await;
+    let identity = WireClient::new(&case.world, "desk").identity(root.fresh_snapshot().await.unwrap().at().0);
+    prepare(&case.world, identity, "a", "z").await;
+    case.wait(&monitor).await.shows(&["has held locks in s1"]).await;
+    case.wait(&root).await.shows(&["has lost its coordinator", "It has locked a in s1"]).await
 }
 
 async fn contended_key(case: Case) -> Followed {
-    let key = Key::from_name(b"counter").unwrap().to_bytes();
-    let reported = TransactionContention { aborted: 150, key, of_key: 120, ..Default::default() };
-    let hidden = findings::transactions(NodeId(1), &reported, |_| false);
-    assert!(hidden[0].text.ends_with("conflicts on one key"), "{hidden:?}");
-    let found = contention(&case, reported).await;
-    assert!(found.message.text.ends_with("conflicts on counter"), "{:?}", found.message);
-    found.advises("split it")
+    let (root, monitor) = root_and_monitor(&case.world).await;
+    for _ in 0..100 {
+        let txn = root.begin();
+        txn.get(b"count/n").await.unwrap();
+        root.put(b"count/n", "first").await.unwrap();
+        for key in [&b"count/n"[..], b"z"] {
+            txn.put(key, "second").unwrap();
+        }
+        txn.commit().await.unwrap_err();
+    }
+    // A node hides the key from its own clients, and a gateway from its callers.
+    let mut of_gateway = observation::from_leader(&root).await.unwrap();
+    Inspector::default().inspect(&root, &mut of_gateway, |_| false).await;
+    for hidden in [case.wait(&monitor).await, case.take(&root, of_gateway)] {
+        assert!(hidden.message.text.ends_with("conflicts on one key"), "{:?}", hidden.message);
+    }
+    let found = case.wait(&root).await;
+    assert!(found.message.text.ends_with("conflicts on count/n"), "{:?}", found.message);
+    found.shows(&["PREFIX root ", "count/"]).await
 }
 
 async fn spilled_class(case: Case) -> Followed {
     let client = case.world.start_single_node().await;
     client.set_class(b"d/", "persistent", &["placement=performance", "spill=yes"]).await.unwrap();
     case.resolve(&client).await
-}
-
-#[test]
-fn a_node_names_a_contended_key_only_to_its_readers() {
-    for_seeds("a_node_names_a_contended_key_only_to_its_readers", [1], |world| async move {
-        world.bootstrap().await;
-        let root = restricted_client(&world, "root", &Verb::ALL.map(|verb| (verb.name(), ""))).await;
-        let eve = restricted_client(&world, "eve", &[("monitor", "")]).await;
-        let txn = root.begin();
-        txn.get(b"secret").await.unwrap();
-        root.put(b"secret", "first").await.unwrap();
-        for key in [&b"a"[..], b"secret"] {
-            txn.put(key, "second").unwrap();
-        }
-        txn.commit().await.unwrap_err();
-        let key = async |client: &Client| {
-            let (mut status, _) = client.node_status_with_details(NodeId(1)).await.unwrap();
-            status.nodes.remove(0).transactions.unwrap().key
-        };
-        assert_eq!(key(&root).await, Key::from_name(b"secret").unwrap().to_bytes());
-        assert!(key(&eve).await.is_empty());
-    });
 }

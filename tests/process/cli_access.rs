@@ -75,6 +75,9 @@ fn roles(c: &Cluster) -> PathBuf {
     expect_exit(&ann, "range a z", 4);
     expect_exit(&ann, "status", 4);
     expect_exit(&ann, "user ls", 4);
+    let doctor = expect_exit(&ann, "doctor", 1);
+    let doctor = doctor.text();
+    assert!(doctor.contains("permission denied") && !doctor.contains("cannot be reached"), "{doctor}");
     let why = run_as(&ann, "access why - write shop/prices/1");
     assert_eq!(
         (why.code, why.text()),
@@ -89,6 +92,9 @@ fn roles(c: &Cluster) -> PathBuf {
     succeeds(c, "user grant ann monitor");
     // `status` is unsuitable here, because it also fails while the new cluster is under-replicated.
     expect_exit(&ann, "shard ls", 0);
+    let [denied, refused] = [expect_exit(&ann, "node drain n3", 4).err, fails(c, "node drain n3", 4).err];
+    assert!(denied.contains("permission denied") && !denied.contains("--force"), "{denied}");
+    assert!(!refused.contains("permission") && refused.contains("--force"), "{refused}");
     ann
 }
 

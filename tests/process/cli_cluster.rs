@@ -258,6 +258,7 @@ fn status_commands(c: &Cluster) {
         (&json!(true), &json!(3), &json!(3))
     );
     assert_eq!((&status["leaderless"], &status["under_replicated"]), (&json!(0), &json!(0)));
+    assert!(status["findings"].as_array().unwrap().iter().any(|it| it["try"] == "nomad backup now LOCATION"));
     assert_eq!(status["cluster_id"], node_file(c, 0)["cluster_id"]);
 
     let shards = succeeds(c, "shard ls -o json").json();

@@ -271,6 +271,7 @@ fn events_name_restarts_settings_and_their_users_without_a_quorum() {
     let change = "setting.changed admin slow_ms changed to 5ms (was the default)";
     assert!(listed(&cluster, "--user admin").contains(&change.to_owned()));
     assert_eq!(listed(&cluster, "--kind setting -n 1"), [change]);
+    assert!(listed(&cluster, "--kind audit").iter().any(|it| it.starts_with("audit.change - join as n2")));
     assert!(listed(&cluster, "--kind setting --until 1h").is_empty());
     for mistake in ["--kind settings", "--since yesterday", "--since 1h --until 2h", "--until 1h --follow"] {
         fails(&cluster, &format!("events {mistake}"), 2);
@@ -278,7 +279,7 @@ fn events_name_restarts_settings_and_their_users_without_a_quorum() {
 }
 
 #[test]
-fn followed_events_are_printed_once() {
+fn followed_events_are_printed_once_until_the_reader_exits() {
     let cluster = Cluster::single();
     let mut command = cluster.command(&["events", "--follow", "--kind", "setting", "-n", "1", "-o", "raw"]);
     succeeds(&cluster, "config set slow_ms 4ms");
@@ -290,8 +291,8 @@ fn followed_events_are_printed_once() {
         succeeds(&cluster, &format!("config set slow_ms {value}"));
         printed.push(lines.next().unwrap().unwrap());
     }
-    child.kill().unwrap();
-    child.wait().unwrap();
+    drop(lines);
+    assert!(child.wait().unwrap().success(), "the command ends with its reader");
     let values: Vec<&str> = printed.iter().map(|line| line.split(' ').nth(3).unwrap()).collect();
     assert_eq!(values, ["5ms", "6ms", "7ms"]);
 }

@@ -2,10 +2,12 @@
 
 use crate::support::Cluster;
 use crate::support::commands::{eventually, fails, run, succeeds};
+use crate::support::terminal::Terminal;
 
 #[test]
 fn nodes_are_identified_by_name_and_address() {
-    let cluster = &Cluster::start(2, "");
+    let mut owned = Cluster::start(2, "");
+    let cluster = &owned;
     let field = |node: &str, field: &str| {
         succeeds(cluster, &format!("node show {node} -o json")).json()[field].to_string().replace('"', "")
     };
@@ -22,4 +24,12 @@ fn nodes_are_identified_by_name_and_address() {
     let expected = host.split('.').next().filter(|name| name.parse::<nodenomad_model::id::NodeId>().is_err());
     eventually(|| field("n2", "name") == expected.unwrap_or("n2"));
     assert_eq!(field("db", "id"), "1");
+
+    // The version of a dead meta leader is unknown, and takes no room from the addresses.
+    succeeds(cluster, "node label n1 --remove name");
+    let survivor = field("n2", "addr");
+    owned.nodes[0].kill();
+    let list = Terminal::start(owned.command(&["node", "ls", "--timeout", "1s", "-e", &survivor]), 80, 24);
+    list.wait_for(&["NAME", "silent"]);
+    assert!(!list.text().contains("VERSION"), "{}", list.text());
 }

@@ -172,6 +172,7 @@ fn declared_snapshots_are_a_problem_until_their_loss_is_accepted() {
     let declare = format!("recover snapshots --yes --data {}", cluster.nodes[0].dir.display());
     assert!(fails(&cluster, &declare, 2).err.contains("in use"));
     assert_eq!(cluster.nodes[0].terminate(), Some(0));
+    assert!(fails(&cluster, &declare.replace(" --yes", ""), 2).err.contains("required: [cluster "));
     succeeds(&cluster, &declare);
     cluster.nodes[0].restart();
 

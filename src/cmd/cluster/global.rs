@@ -3,8 +3,11 @@
 //! Flags override the environment, the environment overrides the context file, and the context file overrides
 //! the defaults. This module does not connect.
 
+use std::fmt;
 use std::path::Path;
 use std::time::Duration;
+
+use nodenomad_client::Client;
 
 use crate::cluster::context_file::{self, Context, Contexts};
 use crate::cluster::node_context;
@@ -78,6 +81,22 @@ pub struct Global {
         hide_possible_values = false
     )]
     pub color: ColorChoice,
+
+    #[arg(skip)]
+    pub simulation: Option<Simulation>,
+}
+
+/// Replaces the connection and the standard streams, so that a test can run a command on a simulated cluster.
+#[derive(Clone)]
+pub struct Simulation {
+    pub client: Client,
+    pub ui: Ui,
+}
+
+impl fmt::Debug for Simulation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Simulation")
+    }
 }
 
 /// The cluster that a command connects to, and the file that describes it.
@@ -91,12 +110,16 @@ pub struct Target {
 impl Global {
     /// Creates a [`Ui`] configured by these options.
     pub fn ui(&self) -> Ui {
-        Ui::new(self.output, self.color, self.quiet, self.yes)
+        match &self.simulation {
+            Some(simulation) => simulation.ui.clone(),
+            None => Ui::new(self.output, self.color, self.quiet, self.yes),
+        }
     }
 
     /// Resolves the target cluster. Reads context files only when necessary.
     pub fn target(&self) -> Result<Target, Failure> {
         let (mut context, file) = match &self.context {
+            _ if self.simulation.is_some() => (Context::default(), None),
             Some(text) if is_path(text) => {
                 let path = expand_tilde(Path::new(text));
                 (Context::read(&path)?, Some(path))

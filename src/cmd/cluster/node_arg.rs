@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::str::FromStr;
 
+use nodenomad_admin::events::MEMBER_TIMEOUT;
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_view::{metadata, node_names};
@@ -30,7 +31,7 @@ impl NodeArg {
         // The cached map is available without a quorum, but may lack a name that was just given.
         let mut found = node_names::find(&metadata::to_wire(client, &client.map()), &self.0);
         if found.len() != 1
-            && let Ok(map) = Box::pin(session::map(client)).await
+            && let Ok(map) = Box::pin(session::map(&client.with_timeout(MEMBER_TIMEOUT))).await
         {
             found = node_names::find(&map, &self.0);
         }

@@ -34,6 +34,9 @@ const GRACE: Duration = Duration::from_millis(250);
 
 /// Connects to the cluster selected by the global options.
 pub async fn connect(global: &Global) -> Result<Client, Failure> {
+    if let Some(simulation) = &global.simulation {
+        return Ok(simulation.client.clone());
+    }
     let target = global.target()?;
     let client = connect_with_hint(&target.context, target.timeout).await?;
     // With `--endpoint`, an insecure context can reach another cluster than the one that it names.

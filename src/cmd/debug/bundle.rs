@@ -1,7 +1,7 @@
 //! `nomad debug bundle`: writes an archive for a bug report.
 //!
 //! The archive has no keys, values or credentials. Each part copies only fields and kinds of text that are known to be
-//! free of them, so a new field or a new kind of finding is left out until it is added here.
+//! free of them, so a new field is left out until it is added here.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,6 +14,7 @@ use nodenomad_client::private_file;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::reports::timeline::PAGE_EVENTS_MAX;
 use nodenomad_model::wire::TimelineEvent;
+use nodenomad_net::transport::quic::now_ms;
 use nodenomad_net::wire::{EventQuery, history_request::Query};
 use nodenomad_view::observation::{self, LeaderWait};
 use nodenomad_view::settings;
@@ -22,7 +23,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
-use crate::events::{now_ms, time, to_json};
+use crate::events::{time, to_json};
 use crate::input::path_arg::path_parser;
 use crate::input::time_arg::TimeArg;
 use crate::output::exit::Exit;
@@ -104,34 +105,17 @@ impl Bundle {
 
 fn finding(message: &HealthMessage) -> Value {
     use Topic::*;
-    let is_plain = matches!(
-        message.topic,
-        Summary
-            | Quorum
-            | Down(_)
-            | Disk(_)
-            | SlowDisk(_)
-            | Clock(_)
-            | Certificate(_)
-            | RoundTrip(_)
-            | Links(_)
-            | Address(_)
-            | Lag(_)
-            | Drain(_)
-            | TimeAhead
-            | Scrubs
-            | Shards(_)
-            | Region(_)
-            | DiskGrowth(_)
-            | NodeCount
-            | Balance(_)
-            | HotShard(_)
-            | ShardQuorum
-            | OutOfReach
-            | TwoNodes
-            | NoBackup
-            | Permissions
-    );
+    // The other findings can quote a key, a prefix, a backup location or an error without quotation marks.
+    let is_plain = match message.topic {
+        Summary | Quorum | ShardQuorum | OutOfReach | TwoNodes | NoBackup | Permissions | NodeCount => true,
+        Down(_) | Disk(_) | DiskGrowth(_) | SlowDisk(_) | Clock(_) | Certificate(_) | Starved(_) => true,
+        RoundTrip(_) | Links(_) | Address(_) | Lag(_) | Drain(_) | Outbox(_) | Balance(_) | Damage(..) => {
+            true
+        }
+        TimeAhead | Scrubs | Shards(_) | Region(_) | HotShard(_) | Latency | DeadLetters | OldLock(_) => true,
+        Contention(_) | Token(_) | Check(..) | SecondCluster | Backups | Class(_) | StalledJob(_) => false,
+        HistoryCut(_) | Worker(..) | Placement(_) | Local => false,
+    };
     let topic = format!("{:?}", message.topic);
     let text = if is_plain { redact(&message.text) } else { REMOVED.to_owned() };
     json!({ "state": message.state, "topic": topic.split(['(', ' ']).next(), "text": text })

@@ -25,7 +25,7 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::{CommandResult, Failure, is_denial};
 
 /// A member that takes longer than this to respond is reported as slow.
 const SLOW_RESPONSE: Duration = Duration::from_millis(200);
@@ -91,17 +91,18 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
     for (node, address, answer, took) in futures_util::future::join_all(requests).await {
         let ms = humanize::short_ms(took.as_micros() as u64);
         let finding = match &answer {
-            Err(error) => {
+            // A denial is a response. The finding about the cluster's status names the missing permission.
+            Err(error) if !is_denial(error) => {
                 let hint = format!("check that the node is running; nomad why node {node}");
                 // The error's own text is about the whole cluster.
                 let cause = error.cause();
                 local(Severity::Bad, format!("{node} cannot be reached at {address}: {cause}"), hint)
             }
-            Ok(_) if took > SLOW_RESPONSE => {
+            _ if took > SLOW_RESPONSE => {
                 let text = format!("{node} responded in {ms} ms, which is slow");
                 local(Severity::Warning, text, "nomad node links")
             }
-            Ok(_) => local(Severity::Good, format!("{node} at {address} responded in {ms} ms"), ""),
+            _ => local(Severity::Good, format!("{node} at {address} responded in {ms} ms"), ""),
         };
         findings.push(finding);
         responses.record(node, answer);
@@ -114,8 +115,9 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
     direct.extend(lost_quorum.into_iter().chain(responses.reach_message(client)));
     let of_cluster = match observation::after_probe(client, responses).await {
         Err(error) => {
-            let text = format!("cannot get the cluster's status: {error}");
-            findings.extend((!is_outage).then(|| local(Severity::Bad, text, "nomad status")));
+            let failure = Failure::from_client("cannot get the cluster's status", &error);
+            let failure = if is_denial(&error) { failure } else { failure.hint("nomad status") };
+            findings.extend((!is_outage).then(|| failure_finding(Severity::Bad, &failure)));
             direct
         }
         Ok(mut model) => {

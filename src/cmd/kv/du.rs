@@ -71,7 +71,7 @@ fn tables(sizes: &Sizes, columns: Option<u16>) -> String {
     let rows = sizes.entries.iter().map(|entry| row(entry.size, entry.label()));
     let rows = rows.chain([row(sizes.total, "(total)".to_owned())]).collect();
     let mut text = match sizes.entries.is_empty() {
-        true => "no keys were found\n".to_owned(),
+        true => "no readable keys were found\n".to_owned(),
         false => table::render(columns, &[">SIZE", ">KEYS", ">SHARE", "NAME"], rows),
     };
     if !sizes.disks.is_empty() {

@@ -123,29 +123,35 @@ impl Node {
     }
 }
 
-/// The position of the region in a list, which has that column only if a node has a region.
-const REGION_COLUMN: usize = 2;
+/// The title of a column, whether it is shown, and its cell.
+type Column = (&'static str, bool, fn(&NodeView) -> String);
 
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
     let Layout { nodes, outage, .. } = session::layout(client).await?;
-    let has_regions = nodes.iter().any(|node| node.region.is_some());
-    let mut header =
-        vec!["ID", "ADDR", "ZONE", "STATE", ">LEADERS", ">REPLICAS", ">SIZE", ">FREE", "VERSION", "NAME"];
-    if has_regions {
-        header.insert(REGION_COLUMN, "REGION");
-    }
-    let has_labels = nodes.iter().any(|node| !node.labels.is_empty());
-    header.extend(has_labels.then_some("LABELS"));
-    // In a narrow terminal, a version that all nodes share makes room for the names.
-    let is_narrow = ui.columns().is_some_and(|columns| columns < 100);
-    let hides_version = is_narrow && nodes.iter().all(|node| node.version == nodes[0].version);
-    let hidden = header.iter().position(|title| hides_version && *title == "VERSION");
-    header.retain(|title| !hides_version || *title != "VERSION");
-    let cells = |node: &NodeView| {
-        let cells = row(node, has_regions).into_iter().chain(has_labels.then(|| labels(node)));
-        cells.enumerate().filter(|(at, _)| Some(*at) != hidden).map(|(_, cell)| cell).collect()
-    };
-    ui.list(&nodes, &header, cells, |node| node.id.to_string())?;
+    let any = |test: fn(&NodeView) -> bool| nodes.iter().any(test);
+    // In a narrow terminal, the columns in which the nodes do not differ make room for the names.
+    let is_wide = ui.columns().is_none_or(|columns| columns >= 100);
+    let mut versions = nodes.iter().filter(|it| it.has_report()).map(|it| &it.version);
+    let is_mixed = versions.next().is_some_and(|first| versions.any(|it| it != first));
+    let columns: [Column; 12] = [
+        ("ID", true, |it| NodeId(it.id).to_string()),
+        ("ADDR", true, |it| it.addr.clone()),
+        ("REGION", any(|it| it.region.is_some()), |it| it.region.clone().unwrap_or_else(|| "-".to_owned())),
+        ("ZONE", is_wide || any(|it| !it.zone.is_empty()), zone),
+        // No longer than "draining", so that the list fits into 80 columns.
+        ("STATE", true, |it| it.address_failure.as_ref().map_or(it.state.to_string(), |_| "bad addr".into())),
+        (">LEADERS", true, |it| it.leaders.to_string()),
+        (">REPLICAS", true, |it| it.shown_replicas().to_string()),
+        (">SIZE", true, |it| reported(it, format::size(it.bytes))),
+        (">FREE", true, free_space),
+        ("VERSION", is_mixed || is_wide, |it| reported(it, it.version.clone())),
+        ("NAME", true, |it| it.name.clone()),
+        ("LABELS", any(|it| !it.labels.is_empty()), labels),
+    ];
+    let shown = || columns.iter().filter(|(_, is_shown, _)| *is_shown);
+    let header: Vec<&str> = shown().map(|(title, ..)| *title).collect();
+    let row = |node: &NodeView| shown().map(|(.., cell)| cell(node)).collect();
+    ui.list(&nodes, &header, row, |node| node.id.to_string())?;
     session::require_quorum(outage.as_ref()).map(|()| Exit::Done)
 }
 
@@ -205,26 +211,6 @@ async fn remove(ui: &Ui, client: &Client, node: NodeId, options: Options) -> Com
     Ok(Exit::Done)
 }
 
-fn row(node: &NodeView, has_regions: bool) -> Vec<String> {
-    let mut cells = vec![
-        NodeId(node.id).to_string(),
-        node.addr.clone(),
-        zone(node),
-        // No longer than "draining", so that the list fits into 80 columns.
-        if node.address_failure.is_some() { "bad addr".to_owned() } else { node.state.to_string() },
-        node.leaders.to_string(),
-        node.shown_replicas().to_string(),
-        reported(node, format::size(node.bytes)),
-        free_space(node),
-        reported(node, node.version.clone()),
-        node.name.clone(),
-    ];
-    if has_regions {
-        cells.insert(REGION_COLUMN, node.region.clone().unwrap_or_else(|| "-".to_owned()));
-    }
-    cells
-}
-
 /// Marks a figure as unknown if there is no report of the node.
 fn reported(node: &NodeView, figure: String) -> String {
     if node.has_report() { figure } else { "?".to_owned() }
@@ -237,6 +223,7 @@ fn page(node: &NodeView) -> String {
             (counted(redis.commands, "command", "commands"), counted(redis.errors, "error", "errors"));
         format!("{}, {connections}; {commands}, {errors}", redis.addr)
     });
+    let [free, reserved] = [node.free_bytes, node.reserve_bytes].map(format::size);
     let mut rows = vec![("node", NodeId(node.id).to_string()), ("name", node.name.clone())];
     rows.extend([("addr", node.addr.clone()), ("http", node.http.clone())]);
     rows.extend(node.region.clone().map(|region| ("region", region)));
@@ -256,17 +243,7 @@ fn page(node: &NodeView) -> String {
         ("size", reported(node, format::size(node.bytes))),
         ("log", reported(node, format::size(node.wal_bytes))),
         ("memtable", reported(node, format::size(node.memtable_bytes))),
-        (
-            "disk",
-            reported(
-                node,
-                format!(
-                    "{} free, {} reserved",
-                    format::size(node.free_bytes),
-                    format::size(node.reserve_bytes)
-                ),
-            ),
-        ),
+        ("disk", reported(node, format!("{free} free, {reserved} reserved"))),
     ]);
     if let Some(failure) = &node.address_failure {
         rows.push(("problem", format!("no peer reaches its address: {}", escape::cell(failure.as_bytes()))));

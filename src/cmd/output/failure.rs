@@ -182,6 +182,11 @@ impl<T> OrFail<T> for io::Result<T> {
     }
 }
 
+/// Whether a node has named a missing permission, and has not refused for safety.
+pub fn is_denial(error: &client::Error) -> bool {
+    matches!(error, client::Error::Forbidden(client::Cause::Failure { message, .. }) if reason::is_denial(message))
+}
+
 /// Returns a more specific hint than the default for the error's exit code, if there is one.
 fn hint_for(error: &client::Error) -> Option<&'static str> {
     match (error, error.reason()) {
@@ -213,9 +218,7 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
             "-c with a context for that cluster (DIR/admin.toml on its first node), or -e with another \
                  endpoint",
         ),
-        (client::Error::Forbidden(client::Cause::Failure { message, .. }), _)
-            if !reason::is_denial(message) =>
-        {
+        (client::Error::Forbidden(client::Cause::Failure { .. }), _) if !is_denial(error) => {
             Some("resolve the reported cause, then retry")
         }
         (client::Error::NotFound(_), _) => Some("use a name that the `ls` subcommand lists"),

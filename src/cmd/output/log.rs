@@ -40,9 +40,9 @@ const TARGETS: &[(&str, &str)] = &[
     ("tui", "tui"),
 ];
 
-/// The fields that hold only IDs, counts or names that this program defines.
+/// The fields, besides numbers, that hold only IDs, addresses, users, or names that this program defines.
 const PLAIN_FIELDS: &str = "shard shards node nodes replica child left right job plan migration setting stage worker \
-    from to add remove address version index applied segment offset count bytes ms";
+    from to add remove address version segment user caller operation stages";
 /// The crates that know no keys, so that their errors contain none.
 const KEYLESS_TARGETS: [&str; 2] = ["nodenomad_wal", "nodenomad_machine"];
 
@@ -97,6 +97,10 @@ struct RedactedLine {
 
 impl Visit for RedactedLine {
     fn record_bool(&mut self, field: &Field, value: bool) {
+        self.text += &format!(" {field}={value}");
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
         self.text += &format!(" {field}={value}");
     }
 
@@ -175,12 +179,12 @@ mod tests {
     #[test]
     fn the_copy_of_a_line_has_no_text_of_users() {
         tracing::subscriber::with_default(fmt().with_writer(io::sink).finish().with(RedactedCopy), || {
-            tracing::warn!(shard = %"s1", error = %"secret", key = ?b"secret", "copy test of `a secret` at 1 MiB/s");
+            tracing::warn!(shard = %"s1", ms = 7u64, error = %"secret", key = ?b"secret", "copy test of `a secret` at 1 MiB/s");
             tracing::info!(target: "openraft", "copy test secret");
         });
         let lines = recent_log::lines();
         let copied: Vec<&String> = lines.iter().filter(|line| line.contains("copy test")).collect();
-        let expected = ": copy test of [removed] shard=s1 error=[removed] key=[removed]";
+        let expected = ": copy test of [removed] shard=s1 ms=7 error=[removed] key=[removed]";
         assert!(copied.len() == 1 && copied[0].ends_with(expected), "{copied:?}");
         assert_eq!(["at 1 MiB/s", "to s3://a:b@c now"].map(redact), ["at 1 MiB/s", "to [removed]"]);
     }

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::output::exit::Exit;
-use crate::output::failure::Failure;
+use crate::output::failure::{self, Failure};
 use crate::output::ui::Ui;
 use nodenomad_admin::{Error, ErrorKind, Outcome};
 use nodenomad_view::escape;
@@ -39,6 +39,8 @@ impl Ui {
 
 impl From<Error> for Failure {
     fn from(Error { kind, what, because, hint }: Error) -> Failure {
+        let is_denied =
+            matches!(&kind, ErrorKind::Cluster { error, request: Some(_) } if failure::is_denial(error));
         let failure = match kind {
             ErrorKind::Cluster { error, .. } => Failure::from_client(what, &error),
             ErrorKind::Missing | ErrorKind::Refused => Failure::new(Exit::No, what),
@@ -47,8 +49,8 @@ impl From<Error> for Failure {
             ErrorKind::Unknown => Failure::new(Exit::Unknown, what),
             ErrorKind::Internal => Failure::new(Exit::Bug, what),
         };
-        // The operation's hint is for a refusal, and does not help to reach the cluster.
-        let hint = hint.filter(|_| failure.exit != Exit::Unreachable);
+        // The operation's hint is for a refusal, and does not help to reach the cluster or to get a permission.
+        let hint = hint.filter(|_| failure.exit != Exit::Unreachable && !is_denied);
         hint.into_iter().fold(because.into_iter().fold(failure, Failure::because), Failure::hint)
     }
 }

@@ -45,7 +45,7 @@ pub enum ColorChoice {
 /// The maximum length of a reply to a prompt, in bytes.
 const REPLY_MAX_BYTES: u64 = 64;
 
-/// Names the cluster that this process has last connected to. A command that connects to none changes none.
+/// Names the cluster that this process has last connected to, or whose directories it changes.
 static CLUSTER: Mutex<Option<String>> = Mutex::new(None);
 
 /// Makes the following confirmations name this cluster.

@@ -1,5 +1,7 @@
 //! `nomad recover snapshots`, `status` and `accept`: the commands that declare and resolve history cuts.
 
+use std::collections::BTreeSet;
+
 use nodenomad_admin::cuts::{self, Cut};
 use nodenomad_machine::disk::real::is_in_use;
 use nodenomad_machine::member::Member;
@@ -15,17 +17,18 @@ use crate::cluster::global::Global;
 use crate::cluster::{data_dir, session};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
+use crate::output::ui::set_cluster;
 
 pub(super) async fn accept_snapshots(global: &Global, nodes: &SurvivorDirs) -> CommandResult {
     let ui = global.ui();
     let keys = nodes.access.keys.read().await?;
-    let mut disks = Vec::new();
+    let (mut disks, mut clusters) = (Vec::new(), BTreeSet::new());
     for dir in &nodes.dirs {
         let what = format!("cannot prepare the node in {}", dir.display());
         let stored = data_dir::open(dir, &keys, Some(&nodes.access.wal_dirs))?;
-        if Member::load(&stored).map_err(|error| data_dir::not_a_node(dir).caused_by(&error))?.is_none() {
-            return Err(data_dir::not_a_node(dir));
-        }
+        let member = Member::load(&stored).map_err(|error| data_dir::not_a_node(dir).caused_by(&error))?;
+        let member = member.ok_or_else(|| data_dir::not_a_node(dir))?;
+        clusters.insert(format!("cluster {}", member.cluster_id.escape_debug()));
         if is_in_use(dir).unwrap_or(false) {
             return Err(Failure::usage(what).because("the directory is in use").hint("stop all nodes first"));
         }
@@ -36,6 +39,7 @@ pub(super) async fn accept_snapshots(global: &Global, nodes: &SurvivorDirs) -> C
         }
         disks.push(storage::open_without_log(dir, &keys).map_err(|error| data_dir::refusal(what, &error))?);
     }
+    set_cluster(Vec::from_iter(clusters).join(", "));
     if !ui.confirm("Were the disks of all nodes restored? Writes after the earliest snapshot may be lost.")? {
         return Ok(Exit::No);
     }

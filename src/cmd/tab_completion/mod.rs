@@ -159,7 +159,8 @@ fn with_candidates(command: clap::Command, parent: &str, fetch: &Fetch) -> clap:
             (_, _, "place") => return arg.value_hint(ValueHint::DirPath),
             ("meta", ..) | ("user", "add", _) | ("kv", "import", "key") => return arg,
             ("job", _, "id") => Kind::Job,
-            ("user", _, "name") | ("access" | "context", _, "user") => Kind::User,
+            ("user", _, "name") | ("access" | "context" | "clients", _, "user") => Kind::User,
+            (_, "events", "user") => Kind::User,
             (_, _, "key" | "prefix" | "start" | "end") | ("shard", "split", "at") => Kind::Key,
             _ => return arg,
         };

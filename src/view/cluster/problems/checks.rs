@@ -70,7 +70,7 @@ fn hint(node: NodeId, check: NodeCheck) -> String {
     match check {
         NodeCheck::Files => format!(
             "if {node} has the only replica of a shard, first run nomad backup now LOCATION; then join a node \
-             with empty directories, and run nomad node remove {node}"
+             with empty directories, and run nomad node drain {node}"
         ),
         NodeCheck::SecondCluster => {
             "correct --peers, or save the keys of the unwanted cluster and restart its nodes with empty \

@@ -19,7 +19,8 @@ fn problem(observed: &NodeEvidence) -> Option<Problem> {
         peer => format!(", but {} ms on {}", disk.peer_sync_us.div_ceil(1000), NodeId(peer)),
     };
     let text = format!("{id}: slow disk, a log sync takes {} ms{comparison}", disk.sync_us.div_ceil(1000));
-    let hint = format!("stop other programs that write to the disk of {id}, or replace the disk");
+    let hint =
+        format!("nomad debug slow {id}; stop other programs that write to its disk, or replace the disk");
     let message = HealthMessage::new(Topic::SlowDisk(id), Severity::Warning, text, hint);
     Some(Problem { kind: ProblemKind::DiskSlow, subject: Subject::Node(id, message) })
 }

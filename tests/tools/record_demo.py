@@ -1,7 +1,7 @@
 """Records `nomad demo --top` in tmux, and writes the screens as an animated SVG image for the README.
 
 Each step waits for a text on the screen, so the script fails if the program no longer behaves as shown. The image
-plays at a fixed frame rate, and omits frames in which nothing changed.
+plays at a fixed frame rate, and omits most frames of each wait.
 """
 
 import argparse
@@ -18,6 +18,7 @@ COLUMNS = 80
 LINES = 24
 CELL_WIDTH = 9
 CELL_HEIGHT = 18
+BASELINE = 14
 FRAME_SECONDS = 0.5
 TIMEOUT_SECONDS = 120
 FOREGROUND = "#d4d4d4"
@@ -38,17 +39,19 @@ class Step:
     until: str
     # How many frames the result stays in the image.
     frames: int = 4
+    # How many frames show the way to that result, at most.
+    transitions: int = 1
 
 
 STEPS = [
-    Step("nomad demo --top", "", r"hottest: s2"),
+    Step("nomad demo --top", "", r"(?s)last [2-9]\ds.*hottest: s2"),
     Step("7 shows the shards on their nodes, and selects the hottest", "7", r"s2: /orders/", 6),
     Step("a adds a node", "a", r"4 of 4 nodes up"),
     Step("2 shows the keys as a ring, with a color for each node", "2H", r"s2: /orders/", 6),
     Step("m moves the shard", "m", r"Move s2 to which node"),
     Step("Enter shows the plan and its command", "\r", r"until you press y", 7),
     Step("The shard serves requests while it moves", "y", r"move s2", 1),
-    Step("The shard serves requests while it moves", "", r"replicas .* n4 \(n[1-3]\)"),
+    Step("The shard serves requests while it moves", "", r"replicas .* n4 \(n[1-3]\)", 4, 8),
     Step("4 lists the moves", "4", r"move s2 n\d→n4.*done"),
     Step("u undoes the move", "u", r"until you press y"),
     Step("u undoes the move", "y", r"move s2 n\d→n4.*undone"),
@@ -126,13 +129,14 @@ def draw_line(line: Line) -> str:
         if REVERSE in style.attributes:
             ink, paper = paper, ink
         if paper != BACKGROUND:
-            shapes.append(f'<path d="M{left} 0h{len(text) * CELL_WIDTH}v{CELL_HEIGHT}H{left}" fill="{paper}"/>')
+            outline = f"M{left} -{BASELINE}h{len(text) * CELL_WIDTH}v{CELL_HEIGHT}H{left}"
+            shapes.append(f'<path d="{outline}" fill="{paper}"/>')
         options = f' fill="{ink}"' if ink != FOREGROUND else ""
         if style.attributes:
             options += ' class="' + " ".join(f"a{code}" for code in sorted(style.attributes)) + '"'
         # Symbols can come from a font with another width, so they are positioned apart from the words.
         for part in re.finditer(r"[!-~]+(?: [!-~]+)*|[\u2800-\u28ff]+|(\S)\1*", text):
-            position = f'x="{left + part.start() * CELL_WIDTH}" y="14" textLength="{len(part[0]) * CELL_WIDTH}"'
+            position = f'x="{left + part.start() * CELL_WIDTH}" textLength="{len(part[0]) * CELL_WIDTH}"'
             shapes.append(f"<text {position}{options}>{html.escape(part[0])}</text>")
         left += len(text) * CELL_WIDTH
     return "".join(shapes)
@@ -150,7 +154,7 @@ def animate(frames: list[list[Line]]) -> str:
     film = []
     for index, frame in enumerate(frames):
         lines = (use(draw_line(line), f'y="{row * CELL_HEIGHT}"') for row, line in enumerate(frame))
-        film.append(use("".join(lines), f'x="{index * width + CELL_WIDTH}" y="{CELL_HEIGHT // 2}"'))
+        film.append(use("".join(lines), f'x="{index * width + CELL_WIDTH}" y="{CELL_HEIGHT // 2 + BASELINE}"'))
     definitions = "\n".join(f'<g id="g{number}">{content}</g>' for content, number in groups.items())
     return f"""<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">
 <style>
@@ -185,7 +189,7 @@ def record(home: str, step: Step) -> list[list[Line]]:
         text = "\n".join("".join(part for _, part in line) for line in screen)
         frame = [*screen, (), caption]
         if re.search(step.until, text):
-            return frames + [frame] * step.frames
+            return frames[:: len(frames) // step.transitions + 1] + [frame] * step.frames
         if time.monotonic() > deadline:
             raise SystemExit(f"{step.until!r} did not appear on the screen:\n{text}")
         if frame not in frames[-1:]:

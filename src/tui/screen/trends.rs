@@ -25,7 +25,7 @@ const TWO_ROWS_LINES: u16 = 18;
 pub struct Trend {
     title: &'static str,
     border: u8,
-    /// The scales reach at least this far, so that a trifle does not look like a heavy load.
+    /// The scales reach at least this far, so that a light load does not fill the chart.
     scale_min: u64,
     /// The rising and the falling series.
     series: [Series; 2],

@@ -98,12 +98,13 @@ pub fn healthy(nodes: u64, shards: u64) -> (MapReply, MonitorReply) {
             .collect(),
         ..NodeStatus::default()
     };
+    let dip = |number: u64| (number % 24).abs_diff(12);
     let moment = |number: u64| LoadSample {
         number,
         at_ms: NOW_MS - (60 - number) * 1000,
         lasted_ms: 1000,
-        read_counts: vec![0, 0, 9_000 + number * 60, 3_000, 200, 30],
-        write_counts: vec![0, 0, 0, 900, 1_000, 100, 20 + number % 7],
+        read_counts: vec![0, 0, 12_000 - dip(number) * 900, 3_000, 200, 30 + number % 19 * 7],
+        write_counts: vec![0, 0, 0, 400, 1_500 - dip(number + 7) * 110, 100, 5 + dip(number + 3)],
     };
     let response = MonitorReply {
         node: 1,

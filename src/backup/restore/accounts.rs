@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::metadata::config;
 use nodenomad_model::metadata::system::SystemKey;
-use nodenomad_model::wire::{CredentialRecord, RoleRecord, UserRecord};
+use nodenomad_model::wire::{CredentialRecord, RoleRecord, UserLimit, UserRecord};
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{
-    AccessList, AccessReply, AccessRequest, ConfigSet, RolePut, UserAdd, admin_request,
+    AccessList, AccessReply, AccessRequest, ConfigSet, RolePut, UserAdd, UserLimitSet, admin_request,
 };
 use prost::Message;
 
@@ -131,6 +131,11 @@ impl AccountChanges {
         for (user, credentials) in &self.users {
             let add = UserAdd { name: user.name.clone(), roles: user.roles.clone() };
             send(&client.with_restored_credentials(credentials.clone()), Body::UserAdd(add)).await?;
+            // A limit that expires belongs to an incident of the backup's cluster.
+            if let Some(UserLimit { requests_per_s, expires_at_ms: None }) = user.limit {
+                let set = UserLimitSet { user: user.name.clone(), requests_per_s, duration_ms: 0 };
+                send(client, Body::UserLimit(set)).await?;
+            }
         }
         Ok(())
     }

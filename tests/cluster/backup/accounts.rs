@@ -13,7 +13,7 @@ use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{BackupSchedule, CredentialKind, CredentialRecord, RoleRecord, RuleRecord};
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AccessRequest, RolePut, RoleRemove, UserRemove};
+use nodenomad_net::wire::{AccessRequest, RolePut, RoleRemove, UserLimitSet, UserRemove};
 use nodenomad_node::meta::metadata::MetadataBatch;
 use prost::Message;
 
@@ -125,6 +125,8 @@ fn users_and_settings_return_on_request() {
         let password =
             add_credential(&world, "ann", &password_id("ann"), CredentialKind::CredentialPassword).await;
         root.put(b"a/1", "v").await.unwrap();
+        let limit = UserLimitSet { user: "ann".to_owned(), requests_per_s: 7, duration_ms: 0 };
+        send(&root, Body::UserLimit(limit)).await;
         world.configure(&root, "slow_ms", "123").await;
         let saved = Saved::new(&root, &repository().await.0).await;
         let view = || world.machine(0).node().view.current();
@@ -148,6 +150,7 @@ fn users_and_settings_return_on_request() {
         let restored = view();
         assert!(restored.access.is_enforced() && restored.settings.slow_ms == 123);
         assert_eq!(restored.access.user("ann").unwrap().rights, rights);
+        assert_eq!(restored.access.rate_limit("ann", || 0).unwrap().requests_per_s, 7);
         for credential in [token, password] {
             assert_eq!(restored.access.credential(&credential.id), Some(&credential));
         }

@@ -167,7 +167,7 @@ fn tab_label(app: &App, screen: Screen, width: u16) -> Line<'static> {
     let name = if width >= FULL_TABS_WIDTH || is_current { screen.name() } else { "" };
     let (key, name, gap) = match width {
         PADDED_TABS_WIDTH.. => (format!(" {} ", screen.key()), format!("{name} "), ""),
-        // There is no room for a space after each digit.
+        // The line is too narrow for a space after each digit.
         FULL_TABS_WIDTH.. => (SUPERSCRIPTS[screen.key()].to_string(), name.to_owned(), " "),
         _ => (format!("{} ", screen.key()), name.to_owned(), if is_current { " " } else { "" }),
     };

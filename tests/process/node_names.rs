@@ -25,7 +25,7 @@ fn nodes_are_identified_by_name_and_address() {
     eventually(|| field("n2", "name") == expected.unwrap_or("n2"));
     assert_eq!(field("db", "id"), "1");
 
-    // The version of a dead meta leader is unknown, and takes no room from the addresses.
+    // The version of a dead meta leader is unknown, and takes no width from the addresses.
     succeeds(cluster, "node label n1 --remove name");
     let survivor = field("n2", "addr");
     owned.nodes[0].kill();

@@ -129,7 +129,7 @@ type Column = (&'static str, bool, fn(&NodeView) -> String);
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
     let Layout { nodes, outage, .. } = session::layout(client).await?;
     let any = |test: fn(&NodeView) -> bool| nodes.iter().any(test);
-    // In a narrow terminal, the columns in which the nodes do not differ make room for the names.
+    // In a narrow terminal, the columns in which the nodes do not differ give their width to the names.
     let is_wide = ui.columns().is_none_or(|columns| columns >= 100);
     let mut versions = nodes.iter().filter(|it| it.has_report()).map(|it| &it.version);
     let is_mixed = versions.next().is_some_and(|first| versions.any(|it| it != first));

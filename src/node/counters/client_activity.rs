@@ -138,7 +138,7 @@ impl ClientActivity {
         let mut closers = self.closers.lock();
         if closers.len() == closers.capacity() {
             closers.retain(|closer| closer.strong_count() > 0);
-            // With room for as many again, the cost of pruning is amortized.
+            // Doubling the capacity amortizes the cost of pruning.
             let open = closers.len();
             closers.reserve(open);
         }

@@ -116,11 +116,11 @@ fn cgroup_cpu_quotas(root: &Path, groups: &str) -> Vec<CpuQuota> {
         let text =
             read("cpu.max").or_else(|| Some(read("cpu.cfs_quota_us")? + &read("cpu.cfs_period_us")?))?;
         // `max` and -1 mean no limit.
-        let mut numbers = text.split_whitespace().map(|number| number.parse::<u32>().ok().map(f64::from));
-        let processors = numbers.next()?? / numbers.next()??;
-        let v2_ms = || Some(field(&read("cpu.stat")?, "usage_usec")?.parse::<u64>().ok()? / 1_000);
-        let v1_ms = || Some(read("cpuacct.usage")?.trim().parse::<u64>().ok()? / 1_000_000);
-        Some(CpuQuota { processors, used_ms: v2_ms().or_else(v1_ms) })
+        let mut numbers = text.split_whitespace().map(|number| number.parse::<u64>().ok());
+        let (quota_us, period_us) = (numbers.next()??, numbers.next()??);
+        let periods = || field(&read("cpu.stat")?, "nr_throttled")?.parse::<u64>().ok();
+        let throttled_ms = periods().map(|periods| periods * period_us / 1_000);
+        Some(CpuQuota { processors: quota_us as f64 / period_us as f64, throttled_ms })
     });
     let mut quotas: Vec<CpuQuota> = quotas.collect();
     quotas.sort_by(|a, b| a.processors.total_cmp(&b.processors));
@@ -148,8 +148,8 @@ fn cgroup_folders(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CpuQuota {
     pub processors: f64,
-    /// The CPU time of all those processes since the group was created.
-    pub used_ms: Option<u64>,
+    /// The total length of the periods in which those processes used up the quota, and had to wait.
+    pub throttled_ms: Option<u64>,
 }
 
 /// The processor time that this process can get.
@@ -175,8 +175,9 @@ impl ProcessorSupply {
         let quotas = start.quotas.iter().flatten().zip(self.quotas.iter().flatten());
         // After a change of a quota, the two readings can belong to different groups.
         let unchanged = quotas.filter(|(start, now)| start.processors == now.processors);
-        let left =
-            unchanged.filter_map(|(start, now)| Some(now.processors - rate(start.used_ms, now.used_ms)?));
+        let left = unchanged.filter_map(|(start, now)| {
+            Some(now.processors * (1.0 - rate(start.throttled_ms, now.throttled_ms)?))
+        });
         left.fold(rate(start.idle_ms, self.idle_ms).unwrap_or(self.capacity), f64::min).max(0.0)
     }
 }
@@ -335,19 +336,19 @@ mod tests {
             write(&format!("{group}/cpu.cfs_quota_us"), text);
             write(&format!("{group}/cpu.cfs_period_us"), "20000\n");
         }
-        write("a/cpu.stat", "usage_usec 7000\nuser_usec 5000\n");
-        write("cpu/c/cpu.stat", "nr_periods 1\n");
-        write("cpu/c/cpuacct.usage", "9000000\n");
+        write("a/cpu.stat", "usage_usec 7000\nnr_periods 9\nnr_throttled 7\n");
+        write("cpu/c/cpu.stat", "nr_periods 5\nnr_throttled 4\n");
         let quotas = |groups| cgroup_cpu_quotas(root.path(), groups);
-        assert_eq!(quotas("0::/a/b\n"), [quota(1.5, 7)]);
-        assert_eq!(quotas("5:cpu,cpuacct:/c\n"), [quota(0.2, 9)]);
+        assert_eq!(quotas("0::/a/b\n"), [quota(1.5, 700)]);
+        assert_eq!(quotas("5:cpu,cpuacct:/c\n"), [quota(0.2, 80)]);
+        assert_eq!(quotas("5:cpu:/c\n4:cpuacct:/\n"), [quota(0.2, 80)]);
         assert_eq!(quotas("5:cpu:/\n"), []);
         write("a/b/cpu.max", "200000 100000\n");
-        assert_eq!(quotas("0::/a/b\n"), [quota(1.5, 7), CpuQuota { processors: 2.0, used_ms: None }]);
+        assert_eq!(quotas("0::/a/b\n"), [quota(1.5, 700), CpuQuota { processors: 2.0, throttled_ms: None }]);
     }
 
-    fn quota(processors: f64, used_ms: u64) -> CpuQuota {
-        CpuQuota { processors, used_ms: Some(used_ms) }
+    fn quota(processors: f64, throttled_ms: u64) -> CpuQuota {
+        CpuQuota { processors, throttled_ms: Some(throttled_ms) }
     }
 
     #[test]
@@ -376,10 +377,10 @@ mod tests {
             now.unused_since(&supply_of(1, &[1; 3], before), 1.0)
         };
         assert_eq!(unused(&[], &[]), 3.0);
-        assert_eq!(unused(&[quota(0.75, 0)], &[quota(0.75, 500)]), 0.25);
-        assert_eq!(unused(&[quota(0.75, 0)], &[quota(0.75, 760)]), 0.0);
-        let (before, after) = ([quota(1.0, 0), quota(2.0, 0)], [quota(1.0, 250), quota(2.0, 1875)]);
-        assert_eq!(unused(&before, &after), 0.125, "an ancestor with a higher quota can be the limit");
+        assert_eq!(unused(&[quota(0.75, 0)], &[quota(0.75, 500)]), 0.375);
+        assert_eq!(unused(&[quota(0.75, 0)], &[quota(0.75, 1020)]), 0.0);
+        let (before, after) = ([quota(1.0, 0), quota(2.0, 0)], [quota(1.0, 250), quota(2.0, 875)]);
+        assert_eq!(unused(&before, &after), 0.25, "an ancestor with a higher quota can be the limit");
         assert_eq!(unused(&[quota(0.5, 0)], &[quota(0.75, 9000)]), 3.0, "the quota has changed");
     }
 

@@ -44,7 +44,7 @@ pub enum WorkClass {
     Flush,
     /// The compactions that writes make necessary.
     Compaction,
-    /// Sending, receiving and verifying new replicas, and the flushes and compactions that a job waits for.
+    /// Sending, receiving and verifying new replicas, splits, and the flushes and compactions that a job waits for.
     Copy,
     /// Scrubs, backups, and the compactions that no write waits for.
     Maintenance,

@@ -1,7 +1,7 @@
 //! Finds the key that splits a shard into two halves by size. The search reads the indexes of a large shard's sorted
 //! runs, and all rows of any other shard, so it runs in the background.
 //!
-//! Only one search runs at a time, at lower priority than client requests. A caller waits only briefly, and
+//! Only one search runs at a time, within the node's share for copies. A caller waits only briefly, and
 //! gets the result on a later call. The result is cached for a few minutes, as long as the shard's bounds are
 //! unchanged and its size is about the same.
 

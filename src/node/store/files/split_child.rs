@@ -18,6 +18,7 @@ use nodenomad_machine::disk::{Disk, is_out_of_descriptors, is_out_of_space};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::scheduler::{Pace, WorkClass};
 use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard};
 
 use crate::backend::CorruptionFlag;
@@ -93,12 +94,12 @@ impl ChildFile {
         if fault(Point::LateFile) {
             tokio::time::sleep(LATE_FILE_DELAY).await;
         }
-        let exec = self.child.exec;
+        let (exec, lane) = (self.child.exec, self.child.lane(WorkClass::Copy));
         let mut is_retry = false;
         loop {
-            let (file, written) = exec
-                .blocking(move || {
-                    let written = self.write(is_retry);
+            let (file, written) = lane
+                .run(move |pace| {
+                    let written = self.write(is_retry, pace);
                     (self, written)
                 })
                 .await;
@@ -113,7 +114,7 @@ impl ChildFile {
         }
     }
 
-    fn write(&mut self, is_retry: bool) -> Result<(), StoreError> {
+    fn write(&mut self, is_retry: bool, pace: &mut Pace) -> Result<(), StoreError> {
         let child = &self.child;
         child.check_usable()?;
         if self.parent.closed.load(Ordering::Acquire) {
@@ -124,7 +125,7 @@ impl ChildFile {
         if is_retry && child.disk.free_bytes().is_ok_and(|bytes| bytes < self.needed_bytes()) {
             return Err(StoreError::Postponed(io::ErrorKind::StorageFull.into()));
         }
-        let engine = self.write_unfinished().map_err(|error| {
+        let engine = self.write_unfinished(pace).map_err(|error| {
             // The file may be the reason that the disk is full.
             let _ = remove_incomplete_child(&*child.disk, &child.dir);
             let lacks_resources = |error: &io::Error| is_out_of_space(error) || is_out_of_descriptors(error);
@@ -152,12 +153,14 @@ impl ChildFile {
         self.frozen.tables.iter().map(|table| table.bytes() as u64).sum()
     }
 
-    fn write_unfinished(&self) -> Result<RunEngine, EngineError> {
+    fn write_unfinished(&self, pace: &mut Pace) -> Result<RunEngine, EngineError> {
         let ChildFile { child, source, frozen, .. } = self;
         catch_corruption(|| {
             let manifest = source.manifest().linked_into(&child.directory)?;
             let location = (&child.directory, &*unfinished_path(&child.dir));
-            RunEngine::create_with_memtables(location, &child.corruption, &manifest, frozen)
+            RunEngine::create_with_memtables(location, &child.corruption, &manifest, frozen, &mut || {
+                pace.step()
+            })
         })
     }
 }

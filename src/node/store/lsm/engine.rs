@@ -75,8 +75,9 @@ impl RunEngine {
         corruption: &CorruptionFlag,
         manifest: &Manifest,
         frozen: &FrozenState,
+        pace: &mut dyn FnMut(),
     ) -> Result<RunEngine, EngineError> {
-        let flushed = flush::write(directory, manifest, frozen, &mut || ())?;
+        let flushed = flush::write(directory, manifest, frozen, pace)?;
         let header = header_after(FileHeader::default(), &flushed, frozen);
         RunEngine::create((directory, path), corruption, (header, &frozen.state), flushed.manifest)
     }

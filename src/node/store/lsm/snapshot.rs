@@ -138,7 +138,12 @@ impl RunSnapshot {
 
     /// Keys in `range` about every `step_bytes` of live data, each with the live bytes that it stands for. This reads
     /// only indexes.
-    pub fn key_samples(&self, range: &KeyRange, step_bytes: u64) -> Result<Vec<(Key, u64)>, RunError> {
+    pub fn key_samples(
+        &self,
+        range: &KeyRange,
+        step_bytes: u64,
+        pace: &mut dyn FnMut(),
+    ) -> Result<Vec<(Key, u64)>, RunError> {
         let mut samples = Vec::new();
         // The count continues across runs, because the step of a large shard exceeds most of its runs.
         let mut bytes = 0;
@@ -154,6 +159,7 @@ impl RunSnapshot {
                         samples.push(stored_key(key).map(|key| (key, std::mem::take(&mut bytes))));
                     }
                 })?;
+                pace();
             }
         }
         samples.into_iter().collect()

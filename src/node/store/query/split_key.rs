@@ -2,6 +2,7 @@
 
 use nodenomad_model::data::key::Key;
 use nodenomad_model::schedule::balance::boundary::{Boundaries, TOLERANCE_DIVISOR};
+use nodenomad_net::scheduler::{Pace, WorkClass};
 
 use super::read::ScanOptions;
 use crate::error::StoreError;
@@ -29,14 +30,18 @@ impl Store {
         let stats = self.stats();
         let indexed_min_bytes = INDEXED_MIN_PARTITIONS * self.shared.directory.layout.policy.partition_bytes;
         let is_indexed = stats.live_bytes >= indexed_min_bytes;
-        let find = move || match is_indexed.then(|| store.split_key_from_indexes()).transpose()?.flatten() {
+        let find = move |pace: &mut Pace| match is_indexed
+            .then(|| store.split_key_from_indexes(pace))
+            .transpose()?
+            .flatten()
+        {
             Some(key) => Ok(Some(key)),
-            None => store.find_split_key(),
+            None => store.find_split_key(pace),
         };
-        self.shared.exec.low_priority(find).await
+        self.lane(WorkClass::Copy).run(find).await
     }
 
-    fn find_split_key(&self) -> Result<Option<Key>, StoreError> {
+    fn find_split_key(&self, pace: &mut Pace) -> Result<Option<Key>, StoreError> {
         let Some(mut range) = self.state(|state| state.range.clone()) else { return Ok(None) };
         let mut samples = KeySamples::new(self.stats().live_bytes / SPLIT_KEY_SAMPLES);
         loop {
@@ -47,6 +52,7 @@ impl Store {
                 let bytes = VersionHeader::of(&version).row_bytes(key.as_bytes().len());
                 samples.add(key, bytes);
             }
+            pace.step();
             match page.next {
                 Some(next) => range.start = next,
                 None => return Ok(samples.split_key()),
@@ -54,7 +60,7 @@ impl Store {
         }
     }
 
-    fn split_key_from_indexes(&self) -> Result<Option<Key>, StoreError> {
+    fn split_key_from_indexes(&self, pace: &mut Pace) -> Result<Option<Key>, StoreError> {
         let stats = self.stats();
         let view = self.shared.view.read();
         let Some(own) = view.state.range.clone() else { return Ok(None) };
@@ -66,7 +72,7 @@ impl Store {
             keys.extend(sample.into_iter().filter(|key| own.contains(key)).map(|key| (key.clone(), bytes)));
         }
         drop(view);
-        let stored = runs.key_samples(&own, stats.live_bytes / SPLIT_KEY_SAMPLES);
+        let stored = runs.key_samples(&own, stats.live_bytes / SPLIT_KEY_SAMPLES, &mut || pace.step());
         keys.extend(stored.map_err(|error| self.shared.classify_error(error.into()))?);
         keys.sort_unstable();
         let mut samples = KeySamples::new(1);

@@ -1,6 +1,8 @@
 //! Interrupts each operation on sorted runs at every one of its disk operations: by a power cut, by a kill that a power
 //! cut follows after the restart, and by a disk that is full for a moment.
 
+use nodenomad_net::scheduler::WorkClass;
+
 use super::engines::{
     assert_no_unused_files, compact_fully, numbered, put_rows, recover_child, send_snapshot, simulate,
 };
@@ -199,6 +201,19 @@ fn interrupted_installation_leaves_the_old_or_the_new_runs() {
 #[test]
 fn interrupted_child_is_rebuilt_from_its_parent() {
     interrupt(Work::Split);
+}
+
+/// Under a CPU quota, work outside the scheduler can take so much time from the requests that heartbeats time out.
+#[tokio::test]
+async fn all_work_of_a_split_is_charged_to_the_copy_class() {
+    let case = Case::new(Work::Split).await;
+    let (_disk, store) = case.start();
+    let lane = store.lane(WorkClass::Copy);
+    let before = lane.charged();
+    store.split_key().await.unwrap();
+    let after_search = lane.charged();
+    case.run(&store).await.unwrap();
+    assert!(before < after_search && after_search < lane.charged());
 }
 
 #[tokio::test]

@@ -262,7 +262,7 @@ fn key_samples_cover_runs_that_are_smaller_than_their_step() {
         let (store, mut log) = new_store();
         put_rows(&mut log, 0..400, "1");
         log.flush_into(&store).await;
-        let samples = runs_of(&store).key_samples(&KeyRange::user(), 40 * ROW_BYTES).unwrap();
+        let samples = runs_of(&store).key_samples(&KeyRange::user(), 40 * ROW_BYTES, &mut || ()).unwrap();
         assert!((9..=10).contains(&samples.len()), "{samples:?}");
     });
 }

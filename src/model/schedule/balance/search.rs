@@ -277,8 +277,8 @@ fn negligible_work(layout: &Layout<'_>, at: usize) -> f64 {
 
 pub(super) fn can_lead(layout: &Layout<'_>, piece: &Piece<'_>, at: usize) -> bool {
     let site = &layout.sites[at];
-    let Some(facts) = piece.facts.filter(|_| piece.can_transfer && site.is_available && site.can_take_work)
-    else {
+    let has_time = site.can_take_work || piece.work.leading == 0.0;
+    let Some(facts) = piece.facts.filter(|_| piece.can_transfer && site.is_available && has_time) else {
         return false;
     };
     let map = layout.inputs.map;

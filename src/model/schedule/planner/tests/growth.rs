@@ -123,6 +123,18 @@ fn whole_shards_move_while_a_larger_one_is_split() {
     assert!(model.leaders.len() == 4 && !moved.is_empty() && !moved.contains(&ShardId(2)), "{moved:?}");
 }
 
+/// Otherwise two voters would hash all rows, on the processors that are already scarce.
+#[test]
+fn leaving_replica_of_an_idle_shard_sends_it_although_processors_are_contended() {
+    let mut model = Model { peak_use: 0.0, ..Model::spread(4, 1, 4, 3) };
+    model.adjust = |facts| facts.nodes.values_mut().for_each(|node| node.processors.idle = 0.0);
+    model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes = 256 * MIB);
+    model.cluster.settings.split_bytes = 0;
+    model.converge();
+    let moves = &model.migrations;
+    assert!(moves.len() == 3 && moves.iter().all(|it| it.sender == it.source), "{moves:?}");
+}
+
 #[test]
 fn noise_moves_nothing_among_saturated_nodes() {
     for seed in 0..3 {

@@ -17,8 +17,7 @@ use nodenomad_net::wire::{EventQuery, HistoryReply, LoadQuery, PastClient, PastC
 use nodenomad_view::jobs::JobView;
 
 use super::error::Error;
-pub use super::members::{MEMBER_TIMEOUT, Missing, because};
-use super::members::{ask, ask_all, warnings};
+use super::members::{MEMBER_TIMEOUT, Missing, ask, ask_all, refresh, warnings};
 use super::outcome::Outcome;
 
 #[derive(Debug)]
@@ -36,7 +35,7 @@ pub async fn list(client: &Client, query: EventQuery, within: Duration) -> Resul
     // The additional event shows whether the list is cut off.
     let (limit, query) = (query.limit as usize, EventQuery { limit: query.limit + 1, ..query });
     let mut newest = NewestEvents::new(limit + 1);
-    let _ = timeout(MEMBER_TIMEOUT, client.refresh()).await;
+    refresh(client).await;
     let request = |node| client.node_history(node, Query::Events(query.clone()), within);
     // A member of release 0.5.0 ignores some conditions.
     let add = |_, reply: HistoryReply| newest.extend(reply.events.into_iter().filter(|it| query.selects(it)));
@@ -86,7 +85,7 @@ pub async fn load(client: &Client, window: Window) -> Result<(Vec<LoadStep>, Mis
     let query = Query::Load(LoadQuery { shard: None, start_ms, step_ms, points });
     let add =
         |reply: HistoryReply| sums.iter_mut().zip(&reply.points).for_each(|(sum, load)| sum.add_node(load));
-    let missing = gather(client, members(client).await, query, MEMBER_TIMEOUT, add).await?;
+    let missing = gather(client, refresh(client).await, query, MEMBER_TIMEOUT, add).await?;
     Ok((sums, missing))
 }
 
@@ -94,14 +93,8 @@ pub async fn load(client: &Client, window: Window) -> Result<(Vec<LoadStep>, Mis
 pub async fn past_clients(client: &Client, period: PastClientQuery) -> Result<Vec<PastClient>, Error> {
     let mut sum = PastClients::default();
     let add = |reply: HistoryReply| sum.add(reply.past_clients);
-    gather(client, members(client).await, Query::PastClients(period), MEMBER_TIMEOUT, add).await?;
+    gather(client, refresh(client).await, Query::PastClients(period), MEMBER_TIMEOUT, add).await?;
     Ok(sum.clients)
-}
-
-/// The current members, as far as any reachable member knows them.
-pub async fn members(client: &Client) -> Vec<NodeId> {
-    let map = timeout(MEMBER_TIMEOUT, client.refresh()).await.ok().and_then(Result::ok);
-    map.unwrap_or_else(|| client.map()).members().map(|(node, _)| node).collect()
 }
 
 /// Passes each node's response to `add`. Fails only if the caller lacks the permission.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use nodenomad_client::{self as client, Client};
 use nodenomad_model::id::NodeId;
+use tokio::time::timeout;
 
 use super::error::Error;
 
@@ -16,8 +17,14 @@ const CONCURRENT_MEMBERS: usize = 32;
 /// The members that have failed, each with its error.
 pub type Missing = Vec<(NodeId, client::Error)>;
 
+/// Updates the client's map from any reachable member, and returns the members in it.
+pub async fn refresh(client: &Client) -> Vec<NodeId> {
+    let _ = timeout(MEMBER_TIMEOUT, client.refresh()).await;
+    client.map().members().map(|(node, _)| node).collect()
+}
+
 /// Passes each node's response to `add`. Fails only if the caller lacks the permission.
-pub(crate) async fn ask<T, F: Future<Output = Result<T, client::Error>>>(
+pub async fn ask<T, F: Future<Output = Result<T, client::Error>>>(
     what: &str,
     nodes: Vec<NodeId>,
     request: impl Fn(NodeId) -> F,
@@ -36,7 +43,7 @@ pub(crate) async fn ask<T, F: Future<Output = Result<T, client::Error>>>(
 }
 
 /// Like [`ask`] for the members in the client's map, but also fails if none of them responds.
-pub(crate) async fn ask_all<T, F: Future<Output = Result<T, client::Error>>>(
+pub async fn ask_all<T, F: Future<Output = Result<T, client::Error>>>(
     what: &str,
     client: &Client,
     request: impl Fn(NodeId) -> F,
@@ -45,8 +52,7 @@ pub(crate) async fn ask_all<T, F: Future<Output = Result<T, client::Error>>>(
     let nodes: Vec<NodeId> = client.members().into_iter().map(|(node, _)| node).collect();
     let count = nodes.len();
     let mut missing = ask(what, nodes, request, add).await?;
-    let failed = missing.iter().filter(|(_, error)| !matches!(error, client::Error::Invalid(_))).count();
-    match count > 0 && failed == count {
+    match count > 0 && missing.len() == count {
         true => Err(Error::cluster(what, missing.swap_remove(0).1)),
         false => Ok(missing),
     }
@@ -61,8 +67,7 @@ pub(crate) fn warnings(what: &str, missing: &Missing) -> Vec<String> {
 pub fn because(error: &client::Error) -> String {
     match error {
         client::Error::Unreachable(_) | client::Error::TimedOut(_) => "the node is not responding".to_owned(),
-        // The requests are valid, but a node does not know those of later releases.
-        client::Error::Invalid(_) => "it runs an older release".to_owned(),
+        _ if error.cause().is_older_release() => "it runs an older release".to_owned(),
         _ => error.cause().to_string(),
     }
 }

@@ -34,7 +34,7 @@ pub mod classes;
 pub mod outbox;
 pub mod upgrade;
 pub mod access;
-mod members;
+pub mod members;
 pub mod clients;
 pub mod findings;
 pub mod why;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
-use nodenomad_admin::events::{self, MEMBER_TIMEOUT};
+use nodenomad_admin::{events, members::MEMBER_TIMEOUT};
 use nodenomad_client::Client;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;

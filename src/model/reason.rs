@@ -192,6 +192,10 @@ pub const OVERLOADED: &str = "the node is overloaded: {}";
 pub const RATE_LIMITED: &str = "the rate limit of {} is {}/s at each node, set by {}";
 /// Rejects an unknown kind of request. Protobuf drops the unknown field, so the request appears empty.
 pub const UNKNOWN_REQUEST: &str = "an empty request";
+/// Like [`UNKNOWN_REQUEST`], for the query of a debug request.
+pub const UNKNOWN_DEBUG_QUERY: &str = "the debug request has no query";
+/// Like [`UNKNOWN_REQUEST`], for the query of a history request.
+pub const UNKNOWN_HISTORY_QUERY: &str = "the request has no query";
 /// Refuses a connection whose certificate is valid.
 pub const UNKNOWN_KEY: &str =
     "this certificate was revoked, or its key was never registered with the cluster";
@@ -215,7 +219,7 @@ pub const REMOVED: &str = "{} was removed from the cluster";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
-const TEMPLATES: [(&str, Reason); 23] = [
+const TEMPLATES: [(&str, Reason); 25] = [
     (TIME_AHEAD, Reason::TimeAhead),
     (NO_QUORUM, Reason::NoQuorum),
     (STALE_CLAIM, Reason::SchemaChanged),
@@ -235,6 +239,8 @@ const TEMPLATES: [(&str, Reason); 23] = [
     (OVERLOADED, Reason::Overloaded),
     (RATE_LIMITED, Reason::RateLimited),
     (UNKNOWN_REQUEST, Reason::OlderRelease),
+    (UNKNOWN_DEBUG_QUERY, Reason::OlderRelease),
+    (UNKNOWN_HISTORY_QUERY, Reason::OlderRelease),
     (UNKNOWN_KEY, Reason::CertificateRevoked),
     (NEEDS_TRANSACTION, Reason::NeedsTransaction),
     (LOGGED_WRITE_REFUSED, Reason::NeedsMemoryWrite),
@@ -421,6 +427,8 @@ mod tests {
                 "rate_limited",
             ),
             (UNKNOWN_REQUEST.into(), "an empty request", "older_release"),
+            (UNKNOWN_DEBUG_QUERY.into(), "the debug request has no query", "older_release"),
+            (UNKNOWN_HISTORY_QUERY.into(), "the request has no query", "older_release"),
             (
                 UNKNOWN_KEY.into(),
                 "this certificate was revoked, or its key was never registered with the cluster",

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crossterm::event::{KeyCode, KeyEvent};
-use nodenomad_admin::events::{self, MEMBER_TIMEOUT};
+use nodenomad_admin::{events, members::MEMBER_TIMEOUT};
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::reports::load_history::{NODE_RESOLUTIONS, Window};

@@ -25,6 +25,9 @@ pub struct UserView {
     pub created_at_ms: u64,
     /// The number of certificates, tokens and passwords.
     pub credentials: usize,
+    /// The user's own rate limit. Those of the roles apply too.
+    pub limit_per_s: Option<u32>,
+    pub limit_expires_at_ms: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -69,6 +72,8 @@ pub fn user(user: &UserRecord, credentials: &[CredentialRecord]) -> UserView {
         roles: user.roles.clone(),
         created_at_ms: user.created_at_ms,
         credentials: owned.count(),
+        limit_per_s: user.limit.map(|limit| limit.requests_per_s),
+        limit_expires_at_ms: user.limit.and_then(|limit| limit.expires_at_ms),
     }
 }
 

@@ -48,6 +48,7 @@ mod load_balance;
 mod locks;
 mod logs;
 mod many_shards;
+mod members;
 mod memory_tier;
 mod merge;
 mod merge_links;

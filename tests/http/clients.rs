@@ -166,6 +166,7 @@ async fn among_twenty_clients_the_scanning_one_ranks_first_and_is_limited() {
         assert!(first["p99_us"].as_u64() > Some(0) && first["limit_per_s"].is_null(), "{first}");
 
         succeeds(&cluster, &format!("clients limit {user} 1 --for 1h"));
+        assert!(succeeds(&cluster, "user ls").text().contains(" 1/s until "));
         let refusal = scanner.refusal().await;
         assert!(
             refusal
@@ -184,7 +185,12 @@ async fn one_limit_covers_all_protocols_until_it_expires_or_is_lifted() {
     let cluster = with_redis();
     let mut native = Application::new(&cluster, "ann", "native").await;
     let (rest, mut redis) = (Http::user(&cluster, 0, "ann").await, redis(&cluster, "ann").await);
+    let listed_limit = || {
+        let users = cli(&cluster, "user ls");
+        items(&users).iter().find(|it| it["name"] == "ann").unwrap()["limit_per_s"].as_u64()
+    };
     succeeds(&cluster, "clients limit ann 1/s");
+    assert_eq!(listed_limit(), Some(1));
     // A pipeline that gets a token leaves a long debt.
     eventually("a pipeline is admitted", async || {
         redis.pipeline(&["GET a"; 200]).contains(&"$-1".to_owned())
@@ -196,6 +202,7 @@ async fn one_limit_covers_all_protocols_until_it_expires_or_is_lifted() {
     assert!(replies[4].contains("rate limit"), "{replies:?}");
     let codes = Vec::from_iter(replies.iter().map(|reply| reply.split(' ').next().unwrap()));
     assert_eq!(codes, ["+OK", "+OK", "+OK", "+QUEUED", "-EXECABORT", "+PONG", "-ERR"]);
+    assert_eq!(redis.pipeline(&["MULTI", "SET a 1", "DISCARD"]), ["+OK", "+QUEUED", "+OK"]);
     // All requests of this connection were refused.
     assert_eq!(cli(&cluster, "clients disconnect ann --protocol rest")["closed"], 1);
 
@@ -205,6 +212,7 @@ async fn one_limit_covers_all_protocols_until_it_expires_or_is_lifted() {
     // Without the expiry, the debt would last for minutes.
     eventually("the limit has expired", async || redis.pipeline(&["GET a"; 200]) == ["$-1"; 200]).await;
     assert_eq!(redis.pipeline(&["GET a"; 200]), ["$-1"; 200]);
+    assert_eq!(listed_limit(), None);
     assert!(cluster.nomad(&["audit"]).contains("limit ann to 1/s for 1 s"));
 
     succeeds(&cluster, "role add throttled --rate-limit 1");

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::metadata::access::{ROLES_MAX, USERS_MAX, Verb, rate_limit::USER_LIMITS_SINCE};
 use nodenomad_model::metadata::config;
 use nodenomad_model::metadata::system::SystemKey;
 use nodenomad_model::wire::{CredentialRecord, RoleRecord, UserLimit, UserRecord};
@@ -66,7 +68,9 @@ impl AccountChanges {
                 _ => {}
             }
         }
-        for user in users {
+        for mut user in users {
+            // A limit that expires belongs to an incident of the backup's cluster.
+            user.limit.take_if(|limit| limit.expires_at_ms.is_some());
             match current.users.iter().find(|own| own.name == user.name) {
                 None => {
                     let own = credentials.remove(&user.name).unwrap_or_default();
@@ -88,6 +92,29 @@ impl AccountChanges {
             );
         } else if !self.users.is_empty() {
             warnings.push("the restored users have no credentials; see nomad user --help".to_owned());
+        }
+        self.check_users(client, &current).await
+    }
+
+    /// Fails if the cluster would refuse a request of [`AccountChanges::apply_users`], which follows all other writes.
+    async fn check_users(&self, client: &Client, current: &AccessReply) -> Result<(), Error> {
+        if current.users.len() + self.users.len() > USERS_MAX
+            || current.roles.len() + self.roles.len() > ROLES_MAX
+        {
+            let message = format!("the cluster would have more than {USERS_MAX} users or {ROLES_MAX} roles");
+            return Err(client.refusal(message));
+        }
+        let taken = BTreeSet::from_iter(current.credentials.iter().map(|it| &it.id));
+        if let Some(clash) = self.users.iter().flat_map(|(_, own)| own).find(|it| taken.contains(&it.id)) {
+            return Err(client.refusal(format!("the credential {} now belongs to another user", clash.id)));
+        }
+        if let Some((UserRecord { name, .. }, _)) = self.users.iter().find(|(user, _)| user.limit.is_some()) {
+            if !client.has_version(USER_LIMITS_SINCE).await? {
+                let message =
+                    format!("the rate limit of {name} requires cluster version {USER_LIMITS_SINCE}");
+                return Err(client.refusal(message));
+            }
+            client.require_permissions(&[Verb::Operate], &KeyRange::user()).await?;
         }
         Ok(())
     }
@@ -131,8 +158,7 @@ impl AccountChanges {
         for (user, credentials) in &self.users {
             let add = UserAdd { name: user.name.clone(), roles: user.roles.clone() };
             send(&client.with_restored_credentials(credentials.clone()), Body::UserAdd(add)).await?;
-            // A limit that expires belongs to an incident of the backup's cluster.
-            if let Some(UserLimit { requests_per_s, expires_at_ms: None }) = user.limit {
+            if let Some(UserLimit { requests_per_s, .. }) = user.limit {
                 let set = UserLimitSet { user: user.name.clone(), requests_per_s, duration_ms: 0 };
                 send(client, Body::UserLimit(set)).await?;
             }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::str::FromStr;
 
-use nodenomad_admin::events::MEMBER_TIMEOUT;
+use nodenomad_admin::members::MEMBER_TIMEOUT;
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_view::{metadata, node_names};

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use nodenomad_admin::events::{self, MEMBER_TIMEOUT};
-use nodenomad_admin::findings::Inspector;
+use nodenomad_admin::members::{MEMBER_TIMEOUT, because};
+use nodenomad_admin::{events, findings::Inspector};
 use nodenomad_client::private_file;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::reports::timeline::PAGE_EVENTS_MAX;
@@ -69,8 +69,8 @@ impl Bundle {
             ("events.json".to_owned(), json(&events, true)),
         ];
         let mut gaps = listed.warnings;
-        let mut nodes = events::members(client).await;
-        nodes.retain(|node| listed.result.missing.iter().all(|(missing, _)| missing != node));
+        let mut nodes = client.members();
+        nodes.retain(|(node, _)| listed.result.missing.iter().all(|(missing, _)| missing != node));
         match settings::fetch_stored(&client.with_timeout(MEMBER_TIMEOUT)).await {
             Ok(stored) => files.push(("settings.json".to_owned(), json(&settings::views(&stored), true))),
             Err(_) if !model.health.quorum => {
@@ -78,14 +78,15 @@ impl Bundle {
             }
             Err(error) => gaps.push(format!("cannot read the settings: {}", error.cause())),
         }
-        for node in nodes {
+        for (node, _) in nodes {
             match client.node_history(node, Query::Diagnostics(true), MEMBER_TIMEOUT).await {
                 Ok(reply) => files.extend([
                     (format!("{node}/metrics.txt"), reply.metrics),
                     (format!("{node}/log.txt"), reply.log_lines.join("\n")),
                 ]),
-                Err(error) => gaps
-                    .push(format!("cannot read the metrics and log of {node}: {}", events::because(&error))),
+                Err(error) => {
+                    gaps.push(format!("cannot read the metrics and log of {node}: {}", because(&error)))
+                }
             }
         }
         gaps.iter().for_each(|gap| ui.warn(gap));

@@ -12,7 +12,7 @@ use clap::Subcommand;
 use nodenomad_admin::certs;
 use nodenomad_admin::users::{self, RoleChange};
 use nodenomad_client::{Client, private_file};
-use nodenomad_net::identity::certificate_expiry_ms;
+use nodenomad_net::{identity::certificate_expiry_ms, transport::quic::now_ms};
 use nodenomad_view::access::{UserView, user};
 use serde::Serialize;
 
@@ -177,17 +177,22 @@ impl User {
 }
 
 async fn list(ui: &Ui, client: &Client) -> Result<(), Failure> {
-    let directory = nodenomad_admin::access::directory(client).await?;
+    let mut directory = nodenomad_admin::access::directory(client).await?;
+    for record in &mut directory.users {
+        record.limit.take_if(|limit| limit.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms()));
+    }
     let views: Vec<_> = directory.users.iter().map(|it| user(it, &directory.credentials)).collect();
     let row = |user: &UserView| {
+        let until = user.limit_expires_at_ms.map(|at_ms| format!(" until {}", format::datetime(at_ms)));
         vec![
             user.name.clone(),
             user.roles.join(" "),
             format::datetime(user.created_at_ms),
             user.credentials.to_string(),
+            user.limit_per_s.map_or("-".to_owned(), |rate| format!("{rate}/s{}", until.unwrap_or_default())),
         ]
     };
-    ui.list(&views, &["NAME", "ROLES", "ADDED", ">CREDENTIALS"], row, |user| user.name.clone())?;
+    ui.list(&views, &["NAME", "ROLES", "ADDED", ">CREDENTIALS", "LIMIT"], row, |user| user.name.clone())?;
     access::warn_if_not_enforced(ui, &directory);
     Ok(())
 }

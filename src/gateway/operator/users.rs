@@ -284,6 +284,6 @@ fn role_names(roles: Vec<Name>) -> Result<Vec<String>, Problem> {
 }
 
 fn user(record: &UserRecord, credentials: &[CredentialRecord]) -> User {
-    let UserView { name, roles, created_at_ms, credentials } = access::user(record, credentials);
+    let UserView { name, roles, created_at_ms, credentials, .. } = access::user(record, credentials);
     User { name, roles, created_at_ms, credentials, undo: None }
 }

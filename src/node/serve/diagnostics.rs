@@ -17,6 +17,7 @@ use nodenomad_machine::profiler::{ProfileError, Profiler};
 use nodenomad_model::data::key::Key;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::metadata::access::Verb;
+use nodenomad_model::reason;
 use nodenomad_model::requests::admission::user_id;
 use nodenomad_model::requests::stages::Milestone;
 use nodenomad_model::wire::{Operation, Write};
@@ -147,7 +148,7 @@ impl NodeRequestHandler {
             Peer::Stranger => None,
         };
         let mut reply = DebugReply::default();
-        match request.query.ok_or_else(|| invalid("the debug request has no query"))? {
+        match request.query.ok_or_else(|| invalid(reason::UNKNOWN_DEBUG_QUERY))? {
             debug_request::Query::Slow(query) => reply.slow = self.slow_requests(reader, &query),
             debug_request::Query::Clients(_) => reply.clients = self.recent_load(reader),
             debug_request::Query::Disconnect(order) => {

@@ -6,11 +6,15 @@ use nodenomad_backup::log::segment::LogStore;
 use nodenomad_backup::log::write::LogWriter;
 use nodenomad_backup::restore::{RestoreOptions, RestoreOutcome};
 use nodenomad_client::Error;
-use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::metadata::access::directory::password_id;
+use nodenomad_model::metadata::access::rate_limit::USER_LIMITS_SINCE;
+use nodenomad_model::metadata::access::{ROLES_MAX, USERS_MAX, Verb};
 use nodenomad_model::metadata::backup::INTERVAL_MAX_MS;
 use nodenomad_model::metadata::system::SystemKey;
-use nodenomad_model::wire::{BackupSchedule, CredentialKind, CredentialRecord, RoleRecord, RuleRecord};
+use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
+use nodenomad_model::wire::{
+    BackupSchedule, CredentialKind, CredentialRecord, RoleRecord, RuleRecord, UserLimit, UserRecord,
+};
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{AccessRequest, RolePut, RoleRemove, UserLimitSet, UserRemove};
@@ -155,6 +159,83 @@ fn users_and_settings_return_on_request() {
             assert_eq!(restored.access.credential(&credential.id), Some(&credential));
         }
         assert_eq!(restore(&saved).await.unwrap().warnings, [""; 0], "a second run adds no user");
+    });
+}
+
+/// A row of a catalog.
+type Record = (SystemKey, Vec<u8>);
+
+fn user_record(name: String, limit: Option<UserLimit>) -> Record {
+    (SystemKey::User(name.clone()), UserRecord { name, limit, ..UserRecord::default() }.encode_to_vec())
+}
+
+fn limited_ann(expires_at_ms: Option<u64>) -> Vec<Record> {
+    vec![user_record("ann".to_owned(), Some(UserLimit { requests_per_s: 7, expires_at_ms }))]
+}
+
+/// Makes a backup of the key `a/1`, and deletes the key.
+async fn save_and_delete(root: &Client) -> Saved {
+    root.put(b"a/1", "v").await.unwrap();
+    let saved = Saved::new(root, &repository().await.0).await;
+    root.delete(b"a/1").await.unwrap();
+    saved
+}
+
+/// Restores the backup as if it also had `records`.
+async fn restore_with(saved: &Saved, records: Vec<Record>) -> Result<RestoreOutcome, BackupError> {
+    let mut saved = saved.clone();
+    let rows = records.into_iter().map(|(name, record)| (name.key(), Bytes::from(record)));
+    saved.manifest.catalog.as_mut().unwrap().rows.extend(rows);
+    restore(&saved).await
+}
+
+async fn assert_refused(saved: &Saved, records: Vec<Record>, cause: &str) {
+    let refused = restore_with(saved, records).await;
+    let Err(BackupError::Cluster(error)) = &refused else { panic!("{cause}: {refused:?}") };
+    assert!(error.cause().to_string().contains(cause), "{cause}: {error:?}");
+    assert!(saved.client.get(b"a/1").await.unwrap().is_none(), "{cause}: a key was restored");
+}
+
+#[test]
+fn a_limit_below_its_cluster_version_is_refused_before_the_first_write() {
+    for_seeds(
+        "a_limit_below_its_cluster_version_is_refused_before_the_first_write",
+        [1],
+        |world| async move {
+            world
+                .supports
+                .set(VersionRange { highest: ClusterVersion(USER_LIMITS_SINCE.0 - 1), ..SUPPORTED });
+            let saved = save_and_delete(&start(&world).await).await;
+            assert_refused(&saved, limited_ann(None), "the rate limit of ann requires cluster version 6")
+                .await;
+
+            // A limit with an expiry time is not restored, so it needs no version.
+            restore_with(&saved, limited_ann(Some(u64::MAX))).await.unwrap();
+            assert_eq!(world.machine(0).node().view.current().access.user("ann").unwrap().record.limit, None);
+        },
+    );
+}
+
+#[test]
+fn users_that_cannot_be_added_are_refused_before_the_first_write() {
+    for_seeds("users_that_cannot_be_added_are_refused_before_the_first_write", [1], |world| async move {
+        let saved = save_and_delete(&start(&world).await).await;
+        let verbs = ["read", "write", "config", "monitor", "access"].map(|verb| (verb, ""));
+        let loader = Saved { client: restricted_client(&world, "loader", &verbs).await, ..saved.clone() };
+        assert_refused(&loader, limited_ann(None), "operate").await;
+
+        let users = (0..USERS_MAX).map(|n| user_record(format!("user{n}"), None));
+        assert_refused(&saved, users.collect(), "would have more than").await;
+        let roles = (0..ROLES_MAX).map(|n| format!("role{n}")).map(|name| {
+            (SystemKey::Role(name.clone()), RoleRecord { name, ..RoleRecord::default() }.encode_to_vec())
+        });
+        assert_refused(&saved, roles.collect(), "would have more than").await;
+
+        let token = add_credential(&world, "root", "aa", CredentialKind::CredentialToken).await;
+        let token = CredentialRecord { user: "ann".to_owned(), ..token }.encode_to_vec();
+        let records =
+            vec![user_record("ann".to_owned(), None), (SystemKey::Credential("aa".to_owned()), token)];
+        assert_refused(&saved, records, "the credential aa now belongs to another user").await;
     });
 }
 

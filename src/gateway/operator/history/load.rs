@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nodenomad_admin::events::{gather, members};
+use nodenomad_admin::{events::gather, members};
 use nodenomad_api::{Call, Code, Json, Problem, Query};
 use nodenomad_model::reports::latency::FINE;
 use nodenomad_model::reports::load_history::{
@@ -116,7 +116,7 @@ pub(super) async fn load_history(
     let Window { start_ms, step_ms, points } = Window::covering(resolutions, now_ms, end_ms, span_ms, points);
 
     // Any member may have led a shard in the past.
-    let mut nodes = members(call.client()).await;
+    let mut nodes = members::refresh(call.client()).await;
     if let Some(node) = scope.node() {
         if !nodes.contains(&node) {
             return Err(Problem::new(Code::NotFound, format!("{node} is not a member of the cluster")));

@@ -6,7 +6,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::values::{NodeName, ShardName};
-use nodenomad_admin::events::{MEMBER_TIMEOUT, Missing, because};
+use nodenomad_admin::members::{MEMBER_TIMEOUT, Missing, because};
 use nodenomad_api::{Call, Problem};
 use nodenomad_model::id::{NodeId, ShardId};
 

@@ -31,6 +31,7 @@ use std::sync::{Arc, OnceLock};
 
 use nodenomad_machine::disk::Disk;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::reason::UNKNOWN_HISTORY_QUERY;
 use nodenomad_model::reports::load_history::{InvalidWindow, Window};
 use nodenomad_model::reports::timeline::{NewestEvents, PAGE_EVENTS_MAX, setting_event};
 use nodenomad_model::wire::SettingHistory;
@@ -49,7 +50,7 @@ type MetricsText = Arc<dyn Fn() -> String + Send + Sync>;
 /// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
-    #[error("the request has no query")]
+    #[error("{UNKNOWN_HISTORY_QUERY}")]
     Empty,
     #[error(transparent)]
     Query(#[from] InvalidWindow),

@@ -189,9 +189,9 @@ impl Timeline {
         end_ms.saturating_sub(span_ms).min(self.cursor_ms.unwrap_or(u64::MAX))..end_ms
     }
 
-    /// Divides that part into equal periods, oldest first: at least one, and at most `count`.
-    pub fn loads(&self, live: &MetricsHistory, count: usize) -> Vec<Load<'_>> {
-        let Range { start, end } = self.shown(live);
+    /// Divides `shown` into equal periods, oldest first: at least one, and at most `count`.
+    pub fn loads(&self, live: &MetricsHistory, shown: &Range<u64>, count: usize) -> Vec<Load<'_>> {
+        let Range { start, end } = *shown;
         self.loads_until(live, end, end - start, count.min(((end - start) / SLOT_MIN_MS) as usize).max(1))
     }
 

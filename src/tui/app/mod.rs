@@ -9,6 +9,8 @@ mod rows;
 mod operate;
 mod exit_summary;
 
+use std::cell::OnceCell;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -148,6 +150,8 @@ pub struct App {
     map: Arc<MapReply>,
     live: Option<Arc<ViewModel>>,
     frozen: Option<Arc<ViewModel>>,
+    /// The period of the charts. The first chart after an event computes it for all others.
+    shown: OnceCell<Range<u64>>,
     last_response_at: Option<Instant>,
     now: Instant,
 }
@@ -185,6 +189,7 @@ impl App {
             map: Arc::default(),
             live: None,
             frozen: None,
+            shown: OnceCell::new(),
             last_response_at: None,
             now,
         }
@@ -205,7 +210,7 @@ impl App {
 
     /// Applies an event, and returns the side effect that it requires.
     pub fn update(&mut self, event: Event, now: Instant) -> Option<Effect> {
-        self.now = now;
+        (self.now, self.shown) = (now, OnceCell::new());
         if self.note.as_ref().is_some_and(|(_, until)| *until <= now) {
             self.note = None;
         }
@@ -335,6 +340,11 @@ impl App {
 
     pub fn window_ms(&self) -> u64 {
         self.timeline.window_ms()
+    }
+
+    /// The period that the charts show.
+    pub fn shown(&self) -> &Range<u64> {
+        self.shown.get_or_init(|| self.timeline.shown(&self.history))
     }
 
     pub(crate) fn show_note(&mut self, message: String) {

@@ -1,4 +1,5 @@
-//! A heat map of the key space over time. Each row is a key range, and each column is a period.
+//! A heat map of the key space over time. Each row is a key range, and each column is a period. Without any
+//! load, the rows show their data instead.
 //!
 //! The rates of shards come with every poll. The load within a busy shard is estimated from the quantiles that its
 //! leader samples for splits. The history stores keys and not rows, so after a split the past appears in the new rows.
@@ -8,6 +9,7 @@
 mod samples;
 mod rows;
 mod render;
+mod data;
 
 use std::cmp::Reverse;
 

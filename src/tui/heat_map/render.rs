@@ -11,6 +11,7 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};
 use ratatui::text::{Line, Span};
 
+use super::data;
 use super::rows::{self, RowLoad};
 use super::samples::Sample;
 use super::{FIXED_LINES, HeatMap};
@@ -33,6 +34,8 @@ const NEW_LEADER: &str = "▸";
 const FIGURES_COLUMNS: u16 = 18;
 /// If there are few rows, each takes up to this many lines.
 const ROW_LINES_MAX: usize = 4;
+/// The map shows at most this much time.
+const WINDOW_MAX_MS: u64 = 3_600_000;
 /// The distance between the labels of the time axis.
 const TICK_COLUMNS: usize = 10;
 
@@ -41,14 +44,21 @@ type Scale = [u64; SHADES.len()];
 
 impl HeatMap {
     /// How many of `height` lines the map uses.
-    pub fn lines(&self, height: u16) -> usize {
+    pub fn lines(&self, window_ms: u64, height: u16) -> usize {
         let rows = self.starts.len().max(1);
+        if self.history.is_idle(window_ms.min(WINDOW_MAX_MS)) {
+            return data::FIXED_LINES + rows;
+        }
         let each = (usize::from(height.saturating_sub(FIXED_LINES)) / rows).min(usize::from(height / 10));
         usize::from(FIXED_LINES) + rows * each.clamp(1, ROW_LINES_MAX)
     }
 
     /// Draws at least the last `window_ms`, or the whole history if that is shorter.
     pub fn draw(&self, window_ms: u64, buffer: &mut Buffer, area: Rect) {
+        let window_ms = window_ms.min(WINDOW_MAX_MS);
+        if self.history.is_idle(window_ms) {
+            return self.draw_data(buffer, area);
+        }
         let inside = pane(buffer, area, "Load by key range over time");
         let (Some(selected), Some(last)) = (self.selected_row(), self.history.last()) else {
             return LineWriter::new(buffer, inside).line("The meta leader has not reported any load yet.");
@@ -159,7 +169,7 @@ impl HeatMap {
     }
 
     /// Formats a bound. A long one loses its beginning, which its neighbors usually share.
-    fn label(&self, bound: &[u8], width: usize) -> String {
+    pub(super) fn label(&self, bound: &[u8], width: usize) -> String {
         let key = Key::from_internal(Bytes::copy_from_slice(bound)).ok();
         let Some(key) = key.filter(|_| key_bounds::is_visible(&self.readable, bound)) else {
             return key_bounds::HIDDEN.to_owned();
@@ -174,7 +184,7 @@ impl HeatMap {
     }
 }
 
-fn node_name(node: Option<u64>) -> String {
+pub(super) fn node_name(node: Option<u64>) -> String {
     node.map_or("none".to_owned(), |node| NodeId(node).to_string())
 }
 

@@ -26,6 +26,8 @@ pub struct ShardHeat {
     pub start: Bound,
     pub end: Option<Bound>,
     pub per_s: u64,
+    pub bytes: u64,
+    pub keys: u64,
     /// Ascending keys, each with the share of the requests from it to the next one. Empty if the distribution is unknown.
     pub shares: Vec<(Bound, f32)>,
     pub obstacle: SplitObstacle,
@@ -57,6 +59,8 @@ pub fn measure(
             start,
             end: None,
             per_s: model.shards[at].operations_per_s,
+            bytes: model.shards[at].view.bytes,
+            keys: model.shards[at].view.keys,
             shares: work.map_or_else(Vec::new, |work| shares(record, work)),
             obstacle: work.map_or(SplitObstacle::ObstacleNone, ShardWork::obstacle),
         });
@@ -133,6 +137,14 @@ impl History {
     /// The time from the first sample to the last.
     pub fn span_ms(&self) -> u64 {
         self.0.first().zip(self.last()).map_or(0, |(first, last)| last.until_ms - first.from_ms)
+    }
+
+    /// Whether there are samples, and those of the last `window_ms` have no load.
+    pub fn is_idle(&self, window_ms: u64) -> bool {
+        self.last().is_some_and(|last| {
+            let recent = self.0.iter().rev().take_while(|it| it.until_ms + window_ms > last.until_ms);
+            recent.flat_map(|sample| &sample.shards).all(|shard| shard.per_s == 0)
+        })
     }
 
     pub fn last(&self) -> Option<&Sample> {

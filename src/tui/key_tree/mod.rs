@@ -19,4 +19,4 @@ pub use requests::Update;
 pub use state::KeyTree;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

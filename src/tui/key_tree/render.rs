@@ -1,4 +1,6 @@
 //! Draws the key tree: the folder on the left, the selected key on the right, and a prompt or a warning below them.
+//!
+//! The largest entries take the right side if a folder is selected, and otherwise the space below the shorter pane.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -11,15 +13,15 @@ use crate::component::Hint;
 use crate::grid;
 use crate::list::Sorting;
 use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
-use crate::widgets::{LineWriter, char_width, pane, tail};
+use crate::widgets::{self, LineWriter, char_width, pane, tail};
 use nodenomad_admin::sizes::{Kind, figures};
 use nodenomad_view::browse::folder::Entry;
 use nodenomad_view::{escape, humanize};
 
 /// How long a key is marked after a write.
 const RECENT_MS: u64 = 5000;
-/// The panes keep this many rows, so that they do not change their size with every key press.
-const ROWS_MIN: usize = 6;
+/// The largest entries appear below another pane only if they get this many lines.
+const RANKING_LINES_MIN: usize = 5;
 const COLUMNS: &[Column] =
     &[Column::text("  NAME", 12, 0).growing(), Column::text("TYPE/SIZE", 10, 1), Column::number("TTL", 4, 2)];
 const HINTS: &[Hint] = &[
@@ -53,15 +55,34 @@ impl KeyTree {
 
     /// How many lines the tree can fill. An edit and an enlarged value take all.
     pub fn lines(&self, width: u16) -> usize {
-        let right = match &self.viewer {
+        let right = width - width / 2;
+        let body = match &self.viewer {
             _ if self.changed_draft().is_some() => return usize::MAX,
+            _ if self.ranking.is_open => self.ranking.lines(width),
             Some(Viewer { is_open: true, .. }) => return usize::MAX,
-            Some(Viewer { content: Some(Ok(content)), .. }) if !self.ranking.is_open => {
-                wrap(&content.lines, usize::from(width / 2).saturating_sub(2)).len()
-            }
-            _ => self.ranking.entries().len(),
+            Some(viewer) => self.folder_lines().max(self.viewer_lines(viewer, right)),
+            None => self.folder_lines().max(self.ranking.lines(right)),
         };
-        self.window.entries.len().max(right + 2).max(ROWS_MIN) + 4
+        let warning = if matches!(self.status, Some(Err(_))) { 3 } else { 0 };
+        body + warning + usize::from(self.input.is_some())
+    }
+
+    fn folder_lines(&self) -> usize {
+        self.window.entries.len() + 3
+    }
+
+    fn viewer_lines(&self, viewer: &Viewer, width: u16) -> usize {
+        let columns = usize::from(width).saturating_sub(2);
+        let text = match &viewer.content {
+            None => return self.viewer_height.get().max(3),
+            Some(Err(message)) => widgets::wrap(message, columns, 0).len(),
+            Some(Ok(content)) => {
+                let has_pages = content.next.is_some() || viewer.request.cursor != 0;
+                wrap(&content.lines, columns).len() + 2 + usize::from(has_pages)
+            }
+        };
+        self.viewer_height.set(text + 2 + usize::from(!viewer.newer.is_empty()));
+        self.viewer_height.get()
     }
 
     pub fn draw(&self, buffer: &mut Buffer, area: Rect) {
@@ -72,12 +93,21 @@ impl KeyTree {
         for line in footer {
             writer.line(line);
         }
-        let left = Rect { width: body.width / 2, ..body };
-        let right = Rect { x: left.right(), width: body.width - left.width, ..body };
+        let mut left = Rect { width: body.width / 2, ..body };
+        let mut right = Rect { x: left.right(), width: body.width - left.width, ..body };
         match &self.viewer {
             _ if self.ranking.is_open => return self.ranking.draw(buffer, body, &self.ranked_prefix()),
             Some(viewer) if viewer.is_open => return self.draw_viewer(viewer, buffer, body),
-            Some(viewer) => self.draw_viewer(viewer, buffer, right),
+            Some(viewer) => {
+                let (folder, value) = (self.folder_lines(), self.viewer_lines(viewer, right.width));
+                let (shorter, lines) = if folder < value { (&mut left, folder) } else { (&mut right, value) };
+                if usize::from(body.height) >= lines + RANKING_LINES_MIN {
+                    shorter.height = lines as u16;
+                    let rest = Rect { y: shorter.bottom(), height: body.height - shorter.height, ..*shorter };
+                    self.ranking.draw(buffer, rest, &self.ranked_prefix());
+                }
+                self.draw_viewer(viewer, buffer, right);
+            }
             None => self.ranking.draw(buffer, right, &self.ranked_prefix()),
         }
         self.draw_folder(buffer, left);

@@ -31,6 +31,8 @@ pub struct KeyTree {
     has_navigated: bool,
     /// `None` unless a key is selected.
     pub(super) viewer: Option<Viewer>,
+    /// The last height of the viewer. It stays while the next value is loading, so that the panes do not flicker.
+    pub(super) viewer_height: Cell<usize>,
     pub(super) ranking: Ranking,
     /// The prefix that the user is typing.
     pub(super) input: Option<String>,

@@ -66,6 +66,25 @@ fn loaded(all: &[Entry]) -> KeyTree {
     tree
 }
 
+/// A tree of these folders and keys, and a ranking of these names and sizes. The first key has this value.
+pub(crate) fn measured(names: &[&str], largest: &[(&str, u64)], value: &str) -> KeyTree {
+    let is_folder = |name: &str| name.ends_with(['/', ':']);
+    let entry = |name: &str| if is_folder(name) { Entry::folder(name.to_owned().into()) } else { key(name) };
+    let mut tree = loaded(&Vec::from_iter(names.iter().copied().map(entry)));
+    let entries = Vec::from_iter(largest.iter().map(|&(name, bytes)| sizes::Entry {
+        kind: if is_folder(name) { Kind::Folder } else { Kind::Key },
+        name: name.to_owned().into(),
+        size: Size { bytes, keys: if is_folder(name) { bytes / 500 } else { 1 }, is_estimate: false },
+    }));
+    let total: Size = entries.iter().map(|entry| entry.size).sum();
+    tree.ranking.sizes = Some(Ok(Sizes { entries, total, disks: Vec::new() }));
+    if let Some(viewer) = &mut tree.viewer {
+        let lines = value.lines().map(str::to_owned).collect();
+        viewer.content = Some(Ok(Content { summary: "text".to_owned(), lines, ..Content::default() }));
+    }
+    tree
+}
+
 fn press(tree: &mut KeyTree, keys: &str) -> Reaction {
     let code = |c| if c == '\n' { KeyCode::Enter } else { KeyCode::Char(c) };
     keys.chars().fold(Reaction::Ignored, |_, c| tree.handle_key(code(c).into()))
@@ -170,7 +189,11 @@ fn an_edit_keeps_a_final_carriage_return() {
 #[test]
 fn control_characters_stay_text_at_every_size() {
     let mut tree = loaded(&[key("a\x1b[2J\t\u{9b}")]);
-    assert_eq!(screen(&tree, 80, 21).matches(r"a\x1b[2J\t\u{9b}").count(), 3);
+    assert_eq!(
+        screen(&tree, 80, 21).matches(r"a\x1b[2J\t\u{9b}").count(),
+        5,
+        "list, title, value, ranking, treemap"
+    );
     tree.apply(Update::Window(tree.request.clone(), Err("timed out".to_owned())));
     assert!(screen(&tree, 80, 21).contains("The list is stale"));
     for keys in ["", "o", "o\nG", "/\x1b"] {

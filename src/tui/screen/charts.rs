@@ -27,20 +27,31 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
         pane => return trends[pane - 1].draw(app, model, buffer, area),
     }
     let has_cursor = app.timeline.period().is_some();
-    let has_third = u16::from(has_cursor || counts.iter().any(|count| *count > 0));
+    // The lists take the lines of their content. Events after the cursor count, so that the layout stays while it moves.
+    let event_lines = app.timeline.all_events().take(area.height.into()).count().max(1) as u16 + 2;
+    let third_lines = match counts.iter().filter(|count| **count > 0).count() {
+        _ if has_cursor => 7,
+        0 => 0,
+        buckets => buckets.min(8) as u16 + 2,
+    };
     let divide = |direction, area, last| -> [Rect; 2] {
         Layout::new(direction, [Constraint::Fill(1), Constraint::Length(last)]).areas(area)
     };
-    let (charts, [events, third]) = if area.width >= SIDE_COLUMN_WIDTH {
+    let (charts, [events, third], spare) = if area.width >= SIDE_COLUMN_WIDTH {
         let [left, side] = divide(Direction::Horizontal, area, area.width * 2 / 5);
-        (left, divide(Direction::Vertical, side, has_third * if has_cursor { 7 } else { 10 }))
+        let free = side.height.saturating_sub(event_lines + third_lines);
+        let [lists, spare] = divide(Direction::Vertical, side, if free < CHART_LINES { 0 } else { free });
+        (left, divide(Direction::Vertical, lists, third_lines), spare)
     } else {
         let lines = if has_cursor || area.height >= 18 { (area.height / 3).min(12) } else { 0 };
-        let [above, below] = divide(Direction::Vertical, area, lines);
-        (above, divide(Direction::Horizontal, below, has_third * area.width * 3 / 8))
+        let [above, below] = divide(Direction::Vertical, area, lines.min(event_lines.max(third_lines)));
+        let third_columns = if third_lines == 0 { 0 } else { area.width * 3 / 8 };
+        (above, divide(Direction::Horizontal, below, third_columns), Rect::default())
     };
-    let count = usize::from(charts.height / CHART_LINES).clamp(2, trends.len());
+    let beside = usize::from(!spare.is_empty());
+    let count = (usize::from(charts.height / CHART_LINES).max(2) + beside).min(trends.len()) - beside;
     trends::tile(&trends[..count], 1, app, model, buffer, charts);
+    trends[count..count + beside].iter().for_each(|trend| trend.draw(app, model, buffer, spare));
     draw_events(app, model, buffer, events);
     if has_cursor { past_clients(app, buffer, third) } else { latency_histogram(&counts, buffer, third) }
 }

@@ -45,7 +45,7 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
         Screen::Overview => overview::draw(app, model, buffer, area),
         Screen::Ring => ring::draw(app, model, buffer, area),
         Screen::Charts => charts::draw(app, model, buffer, area),
-        Screen::Heat => app.heat_map.draw(app.window_ms().min(3_600_000), buffer, list),
+        Screen::Heat => app.heat_map.draw(app.window_ms(), buffer, list),
         Screen::Keys => app.key_tree.draw(buffer, list),
         Screen::Shards => shards::draw(app, model, buffer, list, details),
         Screen::Migrations => migrations::draw(app, model, buffer, list, details),
@@ -53,6 +53,10 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
         Screen::Grid => placement::draw(app, model, buffer, list, details),
         Screen::Clients => clients::draw(app, buffer, list, details),
     }
+    if side.is_empty() && spare.is_empty() {
+        return;
+    }
+    let mut charts = trends::useful(app, model);
     if !side.is_empty() {
         let panes = [
             summaries::prefixes(app),
@@ -65,13 +69,18 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
         let is_new = |pane: &Summary| pane.screen != app.screen || pane.screen == Screen::Clients;
         let panes = Vec::from_iter(panes.into_iter().filter(is_new));
         let rest = summaries::stack(app, &panes, side.height, buffer, side);
-        if rest.height > 3 {
-            let unused = if trends::useful(app, model).len() > 2 { trends::P50 } else { trends::REQUESTS };
-            unused.draw(app, model, buffer, rest);
+        match charts {
+            _ if rest.height <= 3 => {}
+            // An idle cluster has only two charts with content, so each column gets one.
+            [_, last] => {
+                last.draw(app, model, buffer, rest);
+                charts = &charts[..1];
+            }
+            _ => trends::P50.draw(app, model, buffer, rest),
         }
     }
     if !spare.is_empty() {
-        trends::fill(app, model, buffer, spare);
+        trends::fill(charts, app, model, buffer, spare);
     }
 }
 
@@ -102,7 +111,7 @@ fn split(app: &App, model: &ViewModel, area: Rect) -> [Rect; 4] {
         ),
         Screen::Grid => (3 + app.rows(), 5),
         Screen::Clients => (1 + app.rows(), if app.rows() == 0 { 3 } else { 4 }),
-        Screen::Heat => (app.heat_map.lines(area.height), 0),
+        Screen::Heat => (app.heat_map.lines(app.window_ms(), area.height), 0),
         Screen::Keys => (app.key_tree.lines(area.width), 0),
         Screen::Overview | Screen::Ring | Screen::Charts => return [area, nothing, nothing, nothing],
     };

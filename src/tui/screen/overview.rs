@@ -108,7 +108,7 @@ fn finding(message: &HealthMessage, width: usize) -> Vec<Line<'static>> {
     let step = match message.topic {
         _ if message.hint.is_empty() => return lines,
         Topic::Latency => format!("→ press 0, or {}", message.hint),
-        Topic::Disk(_) | Topic::DiskGrowth(_) => format!("→ press 9, or {}", message.hint),
+        _ if message.hint.starts_with("nomad kv du") => format!("→ press 9, or {}", message.hint),
         _ => format!("→ {}", message.hint),
     };
     match lines.last_mut().filter(|last| last.width() + 2 + step.chars().count() <= width) {

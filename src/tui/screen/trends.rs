@@ -86,7 +86,7 @@ fn percentiles(load: &Load<'_>, permille: u64) -> Option<[u64; 2]> {
 /// Two or four charts, the most useful first. Those of an idle cluster's requests would be empty.
 pub fn useful(app: &App, model: &ViewModel) -> &'static [Trend] {
     let is_idle = model.unknown().is_none()
-        && app.timeline.loads(&app.history, 1).first().and_then(REQUESTS.values) == Some([0, 0]);
+        && app.timeline.loads(&app.history, app.shown(), 1).first().and_then(REQUESTS.values) == Some([0, 0]);
     match app.screen {
         _ if is_idle => &[RESOURCES, DISKS],
         Screen::Charts => &[REQUESTS, P99, P50, RESOURCES],
@@ -95,11 +95,11 @@ pub fn useful(app: &App, model: &ViewModel) -> &'static [Trend] {
 }
 
 /// Fills an area with one or two rows of charts.
-pub fn fill(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let trends = useful(app, model);
+pub fn fill(trends: &[Trend], app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
+    let in_one_row = trends.len().min(2);
     match area.height {
-        ..TWO_ROWS_LINES => tile(&trends[..2], 2, app, model, buffer, area),
-        _ => tile(trends, trends.len() / 2, app, model, buffer, area),
+        ..TWO_ROWS_LINES => tile(&trends[..in_one_row], in_one_row, app, model, buffer, area),
+        _ => tile(trends, trends.len().div_ceil(2), app, model, buffer, area),
     }
 }
 
@@ -136,8 +136,8 @@ impl Trend {
             return;
         }
         let plot = Rect { x: inside.x + GUTTER, width: inside.width - GUTTER, ..inside };
-        let values =
-            Vec::from_iter(timeline.loads(&app.history, usize::from(plot.width) * 2).iter().map(self.values));
+        let loads = timeline.loads(&app.history, app.shown(), usize::from(plot.width) * 2);
+        let values = Vec::from_iter(loads.iter().map(self.values));
         let maxima = [0, 1].map(|half| values.iter().flatten().map(|pair| pair[half]).max().unwrap_or(0));
         // A series of zeros needs only one line.
         let middle = match maxima.map(|max| max > 0) {
@@ -176,7 +176,7 @@ impl Trend {
 
 /// Draws the period and the events on the border below `plot`, and the cursor across it.
 fn draw_axis(app: &App, buffer: &mut Buffer, plot: Rect) {
-    let (timeline, shown) = (&app.timeline, app.timeline.shown(&app.history));
+    let (timeline, shown) = (&app.timeline, app.shown());
     let (span_ms, window) = (shown.end - shown.start, short_duration(timeline.window_ms()));
     let label = match timeline.period() {
         Some(_) => format!(" {} – {} ", timeline.clock(shown.start), timeline.clock(shown.end)),

@@ -22,12 +22,12 @@ fn key(name: &str) -> Bytes {
     Key::from_name(name.as_bytes()).unwrap().to_bytes()
 }
 
-fn everything() -> Span {
+pub fn everything() -> Span {
     Span { start: Key::FIRST_USER.to_bytes(), end: Key::FIRST_HIDDEN.to_bytes() }
 }
 
 /// `points` are the quantiles of s1.
-fn details(readable: Span, points: &[(&str, f32)]) -> StatusDetails {
+pub fn details(readable: Span, points: &[(&str, f32)]) -> StatusDetails {
     let split_points = points
         .iter()
         .map(|(name, below)| LoadSplitPoint { key: key(name), below: *below, ..Default::default() })
@@ -85,6 +85,23 @@ fn hot_range_its_split_and_the_new_leader_are_visible_in_ascii() {
     assert_shows(&ascii(&heat), &["user/ - user/01: load 200"]);
     heat.follow_hottest();
     assert_eq!(heat.selected_shard(), Some(2));
+}
+
+#[test]
+fn the_data_replaces_the_load_while_the_window_has_none() {
+    let mut heat = HeatMap::default();
+    let sampled = details(everything(), &[("cart/7", 0.05), ("user/005", 0.2)]);
+    record(&mut heat, 0..1, &[900, 0], &sampled);
+    record(&mut heat, 1..40, &[0, 0], &details(everything(), &[]));
+    assert_shows(&ascii(&heat), &["Load by key range"]);
+    record(&mut heat, 40..41, &[0, 0], &details(everything(), &[]));
+    let frame = ascii(&heat);
+    assert_shows(&frame, &["Data by key range: 83.0 MiB", "cart/", "42M"]);
+    assert_eq!(frame.matches("41M").count(), 1, "the rows of s1 have one size\n{frame}");
+
+    let mut heat = HeatMap::default();
+    record(&mut heat, 0..1, &[0; 28], &details(everything(), &[]));
+    assert_shows(&ascii(&heat), &["83M", "s1 +1", "s27 +1"]);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod timeline;
 mod view_model;
 mod operating;
 mod scale;
+mod sparse;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,6 +81,7 @@ fn frame(app: &App, size: (u16, u16)) -> String {
 async fn every_screen_at_every_size() {
     for screen in Screen::ALL {
         let mut app = populated_app(false);
+        sparse::store_last_minute(&mut app);
         press(&mut app, &screen.key().to_string());
         assert_eq!(app.screen, screen);
         let frames = SIZES.map(|size| format!("{}x{}\n{}", size.0, size.1, frame(&app, size)));

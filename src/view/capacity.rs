@@ -68,12 +68,18 @@ pub fn forecasts(model: &ViewModel, trends: &Trends) -> Vec<HealthMessage> {
     let usage: Vec<(NodeId, NodeUsage)> =
         serving(model).map(|node| (NodeId(node.view.id), usage(node, trends))).collect();
     let to_add = nodes_to_add(model, trends).map(|(count, resource)| {
-        let goal = match resource {
-            Resource::Disk => format!("the data below {DISK_TARGET_PERCENT}% of the available disk space"),
-            Resource::Processors => format!("processor use below {CPU_TARGET_PERCENT}%"),
+        let add = format!("add {} to keep", humanize::counted(count, "node", "nodes"));
+        let (text, hint) = match resource {
+            // Forgotten keys can be the cause, and deleting them is cheaper than a node.
+            Resource::Disk => (
+                format!("delete keys or {add} the data below {DISK_TARGET_PERCENT}% of its disk space"),
+                "nomad kv du; if all keys are needed: nomad token new",
+            ),
+            Resource::Processors => {
+                (format!("{add} processor use below {CPU_TARGET_PERCENT}%"), "nomad token new")
+            }
         };
-        let text = format!("add {} to keep {goal}", humanize::counted(count, "node", "nodes"));
-        HealthMessage::new(Topic::NodeCount, Severity::Busy, text, "nomad token new")
+        HealthMessage::new(Topic::NodeCount, Severity::Busy, text, hint)
     });
     first_full_disk(&usage).into_iter().chain(to_add).collect()
 }
@@ -303,7 +309,7 @@ mod tests {
             disk.starts_with("n2: disk full in about 15d") && disk.ends_with("2 other disks are filling too"),
             "{disk}"
         );
-        assert_eq!(nodes, "add 3 nodes to keep the data below 80% of the available disk space");
+        assert_eq!(nodes, "delete keys or add 3 nodes to keep the data below 80% of its disk space");
         assert_eq!(state, Severity::Busy);
         let (state, disk) = advice([0.0, 0.0, 9.0], [0.01; 3]).remove(0);
         assert!(disk.starts_with("n3: disk full in about 5h") && disk.ends_with("last 60m"), "{disk}");
@@ -383,6 +389,20 @@ mod tests {
         let mut node = with_notes(1, &[]).nodes.remove(0);
         node.cpu_permille = 190;
         assert_eq!(node.cpu_percent(), 95);
+    }
+
+    #[test]
+    fn sizes_are_advised_before_nodes_only_for_the_disks() {
+        let model = cluster(3, 65 * GIB, 35 * GIB, |_, _| {});
+        let hints = |trend: Trend| -> Vec<String> {
+            let trends: Trends = (1..=3).map(|node| (node, trend)).collect();
+            forecasts(&model, &trends).into_iter().map(|it| it.hint).collect()
+        };
+        // The disks are not forecast to fill, so no other finding names `kv du`.
+        let growth = DiskGrowth { bytes_per_ms: 0.03 * GIB as f64 / HOUR_MS as f64, observed_ms: DAY_MS };
+        let growing = Trend { growth: [None, Some(growth)], busy_processors: 0.0 };
+        assert_eq!(hints(growing), ["nomad kv du; if all keys are needed: nomad token new"]);
+        assert_eq!(hints(Trend { busy_processors: 3.8, ..Trend::default() }), ["nomad token new"]);
     }
 
     #[test]

@@ -63,9 +63,11 @@ pub(crate) fn storage_message(status: &WorkerStatus) -> Option<HealthMessage> {
         "throttle" => (
             if status.for_ms >= THROTTLE_WARNING_MS { Severity::Warning } else { Severity::Busy },
             format!("writes throttled for {}; flushes or compactions lag", short_duration(status.for_ms)),
-            "write more slowly, add a node, or check its disk with nomad doctor --data DIR",
+            format!(
+                "write more slowly, add a node, or check the disk: run nomad doctor --data DIR on {node}"
+            ),
         ),
-        "compaction" => (Severity::Busy, format!("compaction backlog of {detail}"), ""),
+        "compaction" => (Severity::Busy, format!("compaction backlog of {detail}"), String::new()),
         _ => return None,
     };
     let topic = Topic::Worker(status.subject.clone(), node.to_string());

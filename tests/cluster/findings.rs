@@ -2,7 +2,10 @@
 //!
 //! [`cases!`] matches all topics, so a new one does not compile without a case. A case causes its fault in the
 //! simulation, or edits the reports of a sound cluster where the fault is costly to cause. The commands are those of
-//! the real command line, on a client of the simulation.
+//! the real command line, on a client of the simulation. `tests/process/findings.rs` runs those that need a real machine.
+
+mod edited_replies;
+mod past_events;
 
 use std::ffi::OsString;
 use std::future::ready;
@@ -17,8 +20,6 @@ use futures_util::{FutureExt, TryStreamExt};
 use nodenomad_admin::findings::Inspector;
 use nodenomad_admin::why::{self, Subject};
 use nodenomad_admin::{backups, cuts, jobs, recovery};
-use nodenomad_backup::create::BackupJob;
-use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_client::{Client, RangeQuery};
 use nodenomad_cmd::cli::{self, Cli};
 use nodenomad_cmd::cluster::global::Simulation;
@@ -28,21 +29,18 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::metadata::backup::{INTERVAL_MIN_MS, LOG_KEEP_MIN_MS};
 use nodenomad_model::metadata::system::SystemKey;
-use nodenomad_model::reports::capacity::DiskGrowth;
 use nodenomad_model::reports::why::NO_CHANGE;
-use nodenomad_model::wire::{BackupLog, BackupSchedule, CredentialKind, CredentialRecord};
+use nodenomad_model::wire::{BackupLog, BackupSchedule, CredentialKind, CredentialRecord, LoadStep};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
-    AcceptRequest, AddressEvidence, AvailableWrite, BalanceNote, CheckFinding, DamageMark, DamageRecords,
-    ExpiringToken, MapReply, MonitorReply, MonitorRequest, NodeCheck, NodeEvidence, ProcessorUse, ScrubAge,
-    StalledJob, WorkerState, WorkerStatus, backup_request, outbox_request,
+    AcceptRequest, AddressEvidence, AvailableWrite, BalanceNote, CheckFinding, DamageEvent, DamageMark,
+    DamageRecords, ExpiringToken, MapReply, MonitorReply, MonitorRequest, NodeCheck, NodeEvidence,
+    ProcessorUse, ScrubAge, StalledJob, WorkerState, WorkerStatus, outbox_request, reply,
 };
 use nodenomad_replication::replica::directory;
-use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::wire_client::{WireClient, prepare};
 use nodenomad_simulation::{World, for_seeds};
 use nodenomad_sql::views::{View, ViewQuery};
-use nodenomad_view::capacity::{self, Trend, Trends};
 use nodenomad_view::observation::{self, LeaderWait};
 use nodenomad_view::view_model::{HealthMessage, Topic, ViewModel};
 use tokio::task::{JoinHandle, spawn_local};
@@ -55,6 +53,8 @@ use crate::storage::write_and_flush;
 
 const SECOND: Duration = Duration::from_secs(1);
 const GIB: u64 = 1 << 30;
+/// The commands of these cases that use real files on threads, or real sockets.
+const NEED_A_MACHINE: [&str; 2] = ["backup now", "health --serving"];
 
 /// Defines a test for each hint of each topic, from the function with the same name in this module.
 macro_rules! cases {
@@ -63,8 +63,8 @@ macro_rules! cases {
         fn has_a_case(topic: &Topic) {
             match topic {
                 $($topic => {})*
-                // The summary has no hint, and the checks of a machine need a real one.
-                Topic::Summary | Topic::Local => {}
+                // The summary has no hint, and the other two need a real machine.
+                Topic::Summary | Topic::Local | Topic::NoBackup => {}
             }
         }
 
@@ -83,12 +83,12 @@ macro_rules! cases {
 }
 
 cases! {
-    Topic::Quorum => lost_quorum,
+    Topic::Quorum => lost_quorum | isolated_nodes,
     Topic::ShardQuorum => shard_without_a_quorum,
     Topic::OutOfReach => leader_out_of_reach,
     Topic::TwoNodes => two_nodes,
     Topic::Down(_) => silent_node,
-    Topic::Disk(_) => full_disk,
+    Topic::Disk(_) => full_disk | nearly_full_disk,
     Topic::SlowDisk(_) => slow_disk,
     Topic::Clock(_) => wrong_clock,
     Topic::Certificate(_) => expiring_certificate,
@@ -99,10 +99,10 @@ cases! {
     Topic::Lag(_) => lagging_replicas,
     Topic::Drain(_) => drain | drained_node,
     Topic::Outbox(_) => undelivered_write,
-    Topic::Check(..) => missing_files,
+    Topic::Check(..) => missing_files | peer_with_another_secret | unknown_check,
     Topic::SecondCluster => second_cluster,
     Topic::TimeAhead => time_ahead,
-    Topic::Damage(..) => damage_in_repair | damage_without_a_quorum | damage_in_all_replicas,
+    Topic::Damage(..) => damage_in_repair | damage_without_a_quorum | damage_in_all_replicas | repaired_damage,
     Topic::Scrubs => overdue_scrub,
     Topic::Shards(_) => missing_replicas,
     Topic::Backups => late_backup | late_backup_log,
@@ -110,9 +110,9 @@ cases! {
     Topic::Region(_) => dependence_on_a_region,
     Topic::DiskGrowth(_) => filling_disk,
     Topic::NodeCount => too_few_nodes,
-    Topic::Balance(_) => busy_node,
+    Topic::Balance(_) => busy_node | node_with_a_hot_key,
     Topic::HotShard(_) => hot_shard,
-    Topic::StalledJob(_) => stalled_job,
+    Topic::StalledJob(_) => stalled_job | job_with_a_silent_target,
     Topic::HistoryCut(_) => history_cut,
     Topic::Worker(..) => feed_at_risk | view_without_an_owner | failing_tasks,
     Topic::Latency => latency_spike,
@@ -121,7 +121,6 @@ cases! {
     Topic::OldLock(_) => old_lock,
     Topic::Contention(_) => contended_key,
     Topic::Placement(_) => spilled_class,
-    Topic::NoBackup => no_backup,
     Topic::Permissions => unenforced_permissions,
 }
 
@@ -134,8 +133,8 @@ struct Case {
 struct Found {
     client: Client,
     message: HealthMessage,
-    /// The model, if its reports were edited. `why` cannot get their findings from the cluster.
-    edited: Option<ViewModel>,
+    /// The client that has received the finding, whose replies can be edited. `why` needs it to get the finding again.
+    observer: Client,
 }
 
 /// Shows that a case has followed its hint.
@@ -160,7 +159,7 @@ impl Case {
         for _ in 0..60 {
             let model = collect(client).await;
             if let Some(message) = model.as_ref().ok().and_then(|model| self.find(model)) {
-                return Found { client: client.clone(), message, edited: None };
+                return Found { client: client.clone(), message, observer: client.clone() };
             }
             last = model.map(|model| model.messages).map_err(|error| error.to_string());
             sleep(SECOND).await;
@@ -170,13 +169,8 @@ impl Case {
 
     /// Takes the finding from edited reports.
     async fn edit(&self, client: &Client, edit: impl FnOnce(&mut Reports)) -> Found {
-        let model = edited_model(client, edit).await;
-        self.take(client, model)
-    }
-
-    fn take(&self, client: &Client, model: ViewModel) -> Found {
-        let message = self.find(&model).unwrap_or_else(|| panic!("no such finding: {:#?}", model.messages));
-        Found { client: client.clone(), message, edited: Some(model) }
+        let observer = with_edited_reports(&self.world, client, edit).await;
+        Found { client: client.clone(), ..self.wait(&observer).await }
     }
 
     /// Like [`Case::edit`], for a single node.
@@ -201,16 +195,22 @@ async fn collect(client: &Client) -> Result<ViewModel, nodenomad_client::Error> 
     Box::pin(Inspector::default().collect(client, LeaderWait::Brief)).await
 }
 
-async fn edited_model(client: &Client, edit: impl FnOnce(&mut Reports)) -> ViewModel {
+/// Returns a client whose polls of the meta leader all return one edited poll.
+async fn with_edited_reports(world: &World, client: &Client, edit: impl FnOnce(&mut Reports)) -> Client {
     sleep(2 * SECOND).await;
-    let (mut poll, mut details) = client.monitor_with_details(MonitorRequest::default()).await.unwrap();
+    let (mut poll, _) = client.monitor_with_details(MonitorRequest::default()).await.unwrap();
     let evidence = NodeEvidence { node: poll.node, ..NodeEvidence::default() };
     let mut reports = Reports { map: poll.map.take().unwrap(), poll, evidence, workers: Vec::new() };
     edit(&mut reports);
-    (details.evidence, details.workers) = (vec![reports.evidence], reports.workers);
-    let mut model = ViewModel::with_details(&reports.map, &reports.poll, &details);
-    Inspector::default().inspect(client, &mut model, |_| true).await;
-    model
+    let Reports { map, mut poll, evidence, workers } = reports;
+    poll.map = Some(map);
+    let observer = edited_replies::client(world, move |received| {
+        if let Some(reply::Body::Monitor(monitor)) = &mut received.body {
+            monitor.clone_from(&poll);
+            (received.evidence, received.workers) = (vec![evidence.clone()], workers.clone());
+        }
+    });
+    observer.await
 }
 
 impl Found {
@@ -223,14 +223,18 @@ impl Found {
     }
 
     /// The hint is a step outside of the cluster. `why node` must repeat it, if the finding is about a node.
-    fn advises(&self, step: &str) -> Followed {
+    async fn advises(&self, step: &str) -> Followed {
         let HealthMessage { hint, topic, .. } = &self.message;
         assert!(hint.contains(step) && !hint.contains("nomad "), "{:?}", self.message);
-        if let Some((node, model)) = topic.node().zip(self.edited.as_ref()) {
-            let text = about(model, Subject::Node(node.0));
+        if let Some(node) = topic.node() {
+            let text = self.why(node).await;
             assert!(text.contains(hint.as_str()), "{text}");
         }
         Followed
+    }
+
+    async fn why(&self, node: NodeId) -> String {
+        single_spaced(&execute(&self.observer, &format!("why node {node}")).await.unwrap())
     }
 
     /// Runs each command of the hint. After the first, a hint can also name a command without its arguments.
@@ -238,23 +242,19 @@ impl Found {
         let mut output = String::new();
         for rest in self.message.hint.split("nomad ").skip(1) {
             let line = rest.split([';', ',']).next().unwrap().replace("NODE", "n1").replace("USER", "root");
-            output += &match (line.split(' ').collect::<Vec<_>>().as_slice(), &self.edited) {
-                (["why", "node", id], Some(model)) => about(model, Subject::Node(id[1..].parse().unwrap())),
-                (["why", "shard", id], Some(model)) => about(model, Subject::Shard(id[1..].parse().unwrap())),
-                // The command writes real files on threads.
-                (["backup", "now", "LOCATION"], _) => Box::pin(back_up(&self.client)).await,
-                _ => match execute(&self.client, &line).await {
-                    Ok(printed) => printed,
-                    Err(help) if help.kind() == ErrorKind::DisplayHelp => help.to_string(),
-                    Err(it) if it.kind() == ErrorKind::MissingRequiredArgument && !output.is_empty() => {
-                        continue;
-                    }
-                    Err(error) => panic!("`nomad {line}` is not a command: {error}"),
-                },
+            if NEED_A_MACHINE.iter().any(|command| line.starts_with(command)) {
+                continue;
+            }
+            let client = if line.starts_with("why ") { &self.observer } else { &self.client };
+            output += &match execute(client, &line).await {
+                Ok(printed) => printed,
+                Err(help) if help.kind() == ErrorKind::DisplayHelp => help.to_string(),
+                Err(it) if it.kind() == ErrorKind::MissingRequiredArgument && !output.is_empty() => continue,
+                Err(error) => panic!("`nomad {line}` is not a command: {error}"),
             };
             output.push('\n');
         }
-        let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
+        let output = single_spaced(&output);
         let leads_on =
             !output.is_empty() && !output.contains(NO_CHANGE) && !output.contains("Try: nomad why");
         assert!(leads_on, "{:?} prints {output}", self.message);
@@ -272,9 +272,8 @@ async fn execute(client: &Client, line: &str) -> Result<String, clap::Error> {
     Ok(ui.take_captured() + &failure.map(|it| it.one_line()).unwrap_or_default())
 }
 
-/// What `why` says about the findings of an edited model.
-fn about(model: &ViewModel, subject: Subject) -> String {
-    why::findings_about(model, subject).unwrap().join(" ")
+fn single_spaced(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Enforces permissions on a new node. Returns a user who has all of them, and one who can only monitor.
@@ -292,15 +291,6 @@ fn keep_writing(client: Client, value_bytes: usize) -> JoinHandle<()> {
             sleep(Duration::from_millis(100)).await;
         }
     })
-}
-
-async fn back_up(client: &Client) -> String {
-    let (client, repository) = (client.clone(), repository().await.0);
-    let job = BackupJob { client, repository, exec: EXEC, full: false, manual: true, bytes_per_s: None };
-    let manifest = job.run(|_| ()).await.unwrap();
-    let done = job.repository.completion_report(&manifest).await;
-    send_backup_request(&job.client, backup_request::Body::Done(done)).await.unwrap();
-    "the backup is complete".to_owned()
 }
 
 /// Writes keys under `big/`, which belong to s1. A full class refuses some.
@@ -324,6 +314,15 @@ async fn lost_quorum(case: Case) -> Followed {
     assert!(text.contains("have no leader") && text.contains("n3 is silent"), "{text}");
     assert!(why::explain(&client, Subject::Node(9)).await.is_err());
     case.wait(&client).await.shows(&["lost its quorum"]).await
+}
+
+async fn isolated_nodes(case: Case) -> Followed {
+    let client = case.world.start_cluster(3).await;
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        case.world.partition(one, other, true);
+    }
+    sleep(15 * SECOND).await;
+    case.wait(&client).await.shows(&["n1 n2 down", "n1 n3 down", "n2 n3 down"]).await
 }
 
 /// Loses two replicas of s1 in a cluster of five nodes.
@@ -366,7 +365,7 @@ async fn leader_out_of_reach(case: Case) -> Followed {
     case.world.transfer_all_leaders(&client, 0).await;
     let (address, client) = case.world.client_of("operator", &[2]).await;
     case.world.net.partition(&address, &case.world.machine(0).address, true);
-    case.wait(&client).await.advises("let UDP pass");
+    case.wait(&client).await.advises("let UDP pass").await;
     case.world.net.partition(&address, &case.world.machine(0).address, false);
     case.wait_until_gone(&client, "UDP passes").await
 }
@@ -401,18 +400,32 @@ async fn full_disk(case: Case) -> Followed {
     case.wait(&client).await.shows(&["big/"]).await
 }
 
-/// A simulated node records no history, so the trend is given.
+async fn nearly_full_disk(case: Case) -> Followed {
+    let client = case.world.start_single_node().await;
+    fill(&client, 100, 1000).await;
+    let found = case.edit(&client, |it| {
+        let node = &mut it.poll.nodes[0];
+        (node.disk_bytes, node.free_bytes) = (100 * GIB, 10 * GIB);
+    });
+    found.await.shows(&["big/"]).await
+}
+
+/// A simulated node records no history, so its replies get one in which the free space declines.
 async fn filling_disk(case: Case) -> Followed {
     let client = case.world.start_single_node().await;
     fill(&client, 100, 1000).await;
-    let mut model = edited_model(&client, |_| ()).await;
-    let (hour_ms, spare) = (3_600_000, model.nodes[0].view.spare_bytes() as f64);
-    let growth = Some(DiskGrowth { bytes_per_ms: spare / 2.5 / hour_ms as f64, observed_ms: hour_ms });
-    let trends = Trends::from([(1, Trend { growth: [growth, None], busy_processors: 0.0 })]);
-    model.add_messages(capacity::forecasts(&model, &trends));
-    let text = about(&model, Subject::Node(1));
+    sleep(2 * SECOND).await;
+    let per_step = collect(&client).await.unwrap().nodes[0].view.spare_bytes() / 150;
+    let observer = edited_replies::client(&case.world, move |received| {
+        if let Some(reply::Body::History(history)) = &mut received.body {
+            let step = |n: u64| LoadStep { covered_ms: 1, free_bytes: per_step * n, ..LoadStep::default() };
+            history.points = (0..60).rev().map(step).collect();
+        }
+    });
+    let found = Found { client, ..case.wait(&observer.await).await };
+    let text = found.why(NodeId(1)).await;
     assert!(text.contains("n1: disk full in about 2h") && text.contains("Try: nomad kv du"), "{text}");
-    case.take(&client, model).shows(&["big/"]).await
+    found.shows(&["big/"]).await
 }
 
 async fn full_class(case: Case) -> Followed {
@@ -423,17 +436,44 @@ async fn full_class(case: Case) -> Followed {
     case.wait(&client).await.shows(&["big/"]).await
 }
 
+/// A forgotten prefix can be the cause, so the sizes come before the command that adds a node.
 async fn too_few_nodes(case: Case) -> Followed {
-    let found = case.reported(|it| {
+    let client = case.world.start_single_node().await;
+    fill(&client, 100, 1000).await;
+    let found = case.edit(&client, |it| {
         let node = &mut it.poll.nodes[0];
         (node.disk_bytes, node.free_bytes, node.replicas[1].bytes) = (100 * GIB, 10 * GIB, 90 * GIB);
     });
-    found.await.shows(&["--join"]).await
+    let output = found.await.run().await;
+    assert!(output.split_once("big/").is_some_and(|(_, rest)| rest.contains("--join")), "{output}");
+    Followed
 }
 
 async fn busy_node(case: Case) -> Followed {
     let note = BalanceNote { node: 1, shard: 1, text: "n1 is busy".to_owned(), needs_nodes: Some(true) };
     case.reported(|it| it.evidence.balance_notes.push(note)).await.shows(&["--join"]).await
+}
+
+/// The CPU use of a simulated node is its modeled work, so 250 reads per second saturate a very small one.
+async fn node_with_a_hot_key(case: Case) -> Followed {
+    case.world.set_processor_capacity(0.0002);
+    let client = case.world.start_cluster_split_at(3, Vec::new()).await;
+    for key in ["a", "hot", "z"] {
+        client.put(key.as_bytes(), "1").await.unwrap();
+    }
+    let read = |client: Client| async move {
+        for key in ["hot"; 18].into_iter().chain(["a", "z"]).cycle() {
+            client.get(key.as_bytes()).await.unwrap();
+            sleep(Duration::from_millis(32)).await;
+        }
+    };
+    let readers: Vec<_> = (0..8).map(|_| spawn_local(read(client.clone()))).collect();
+    sleep(25 * SECOND).await;
+    let found = case.wait(&client).await;
+    assert!(found.message.hint.starts_with("nomad why node"), "{:?}", found.message);
+    let followed = found.shows(&["receives most requests for s1", "nor more nodes will help"]).await;
+    readers.iter().for_each(JoinHandle::abort);
+    followed
 }
 
 async fn dependence_on_a_region(case: Case) -> Followed {
@@ -455,7 +495,7 @@ async fn slow_disk(case: Case) -> Followed {
 }
 
 async fn wrong_clock(case: Case) -> Followed {
-    case.reported(|it| it.poll.node_loads[0].clock_ahead_ms = 400).await.advises("timedatectl")
+    case.reported(|it| it.poll.node_loads[0].clock_ahead_ms = 400).await.advises("timedatectl").await
 }
 
 async fn expiring_certificate(case: Case) -> Followed {
@@ -509,7 +549,7 @@ async fn lagging_replicas(case: Case) -> Followed {
 
 async fn unreachable_address(case: Case) -> Followed {
     let address = AddressEvidence { address: "db:1".to_owned(), failure: "refused".to_owned(), for_ms: 9 };
-    case.reported(|it| it.evidence.address = Some(address)).await.advises("--advertise")
+    case.reported(|it| it.evidence.address = Some(address)).await.advises("--advertise").await
 }
 
 async fn drain(case: Case) -> Followed {
@@ -566,15 +606,23 @@ async fn failed(case: &Case, check: NodeCheck) -> Found {
 async fn missing_files(case: Case) -> Followed {
     let client = case.world.start_cluster(4).await;
     case.world.machine(0).disk().remove_dir(Path::new("replicas")).unwrap();
-    case.wait(&client).await.shows(&["the backup is complete", "n1 is draining"]).await
+    case.wait(&client).await.shows(&["n1 is draining"]).await
+}
+
+async fn peer_with_another_secret(case: Case) -> Followed {
+    failed(&case, NodeCheck::PeerSecret).await.advises("the same secret file").await
+}
+
+async fn unknown_check(case: Case) -> Followed {
+    failed(&case, NodeCheck::Unknown).await.advises("the log of n1").await
 }
 
 async fn second_cluster(case: Case) -> Followed {
-    failed(&case, NodeCheck::SecondCluster).await.advises("correct --peers")
+    failed(&case, NodeCheck::SecondCluster).await.advises("correct --peers").await
 }
 
 async fn time_ahead(case: Case) -> Followed {
-    failed(&case, NodeCheck::Time).await.advises("timedatectl")
+    failed(&case, NodeCheck::Time).await.advises("timedatectl").await
 }
 
 /// Reports damage in one of the first `voters` replicas of s1, and omits the others.
@@ -607,6 +655,14 @@ async fn damage_in_all_replicas(case: Case) -> Followed {
     case.wait(&client).await.shows(&["1 damaged", "shard s1 (", "to recover, add --apply"]).await
 }
 
+async fn repaired_damage(case: Case) -> Followed {
+    let found = case.reported(|it| {
+        let event = DamageEvent { shard: 1, replica: 99, at_ms: it.poll.now_ms, cause: "a fault".to_owned() };
+        it.evidence.damage = Some(DamageRecords { events: vec![event], ..DamageRecords::default() });
+    });
+    found.await.advises("check the disk and memory of n1").await
+}
+
 async fn overdue_scrub(case: Case) -> Followed {
     let age = ScrubAge { oldest_shard: 2, oldest_at_ms: 1, unscrubbed: 0, interval_ms: 1 };
     case.reported(|it| it.evidence.scrub_age = Some(age)).await.shows(&["2 sound"]).await
@@ -636,10 +692,6 @@ async fn late_backup_log(case: Case) -> Followed {
     case.edit(&client, |it| it.poll.now_ms += 3_600_000).await.shows(&[&place]).await
 }
 
-async fn no_backup(case: Case) -> Followed {
-    case.resolve(&case.world.start_single_node().await).await
-}
-
 async fn unenforced_permissions(case: Case) -> Followed {
     case.wait(&case.world.start_single_node().await).await.shows(&["would lose permissions"]).await
 }
@@ -667,6 +719,16 @@ async fn stalled_job(case: Case) -> Followed {
     let (name, cause) = ("the split".to_owned(), "no space".to_owned());
     let job = StalledJob { shard: 1, name, stalled_ms: 90_000, cause, target: 0 };
     case.reported(|it| it.evidence.stalled_jobs.push(job)).await.shows(&["is stalled for", "no space"]).await
+}
+
+async fn job_with_a_silent_target(case: Case) -> Followed {
+    let client = case.world.start_cluster(3).await;
+    case.world.machine(2).cut_power();
+    sleep(10 * SECOND).await;
+    let (name, cause) = ("the move".to_owned(), "no response".to_owned());
+    let job = StalledJob { shard: 1, name, stalled_ms: 90_000, cause, target: 3 };
+    let found = case.edit(&client, |it| it.evidence.stalled_jobs.push(job)).await;
+    found.shows(&["the move is stalled for", "n3 is silent", "Try: start n3"]).await
 }
 
 async fn feed_at_risk(case: Case) -> Followed {
@@ -736,14 +798,14 @@ async fn starved_host(case: Case) -> Followed {
     let client = case.world.start_single_node().await;
     let using = |used, idle| Some(ProcessorUse { capacity: 2.0, used, idle, ..ProcessorUse::default() });
     for (used, idle) in [(0.01, 0.0), (1.9, 0.05), (0.5, 1.0)] {
-        let model = edited_model(&client, |it| it.evidence.processors = using(used, idle)).await;
+        let edit = |it: &mut Reports| it.evidence.processors = using(used, idle);
+        let model = collect(&with_edited_reports(&case.world, &client, edit).await).await.unwrap();
         assert_eq!(case.find(&model), None, "{used} used, {idle} idle");
     }
     let found = case.edit(&client, |it| it.evidence.processors = using(0.5, 0.02)).await;
-    assert!(
-        about(found.edited.as_ref().unwrap(), Subject::Node(1)).contains("n1 gets 0.5 of 2.0 processors")
-    );
-    found.advises("stop other programs")
+    let text = found.why(NodeId(1)).await;
+    assert!(text.contains("n1 gets 0.5 of 2.0 processors"), "{text}");
+    found.advises("stop other programs").await
 }
 
 /// The name of a transaction contains a key, so a user who cannot read that key gets another hint.
@@ -769,8 +831,8 @@ async fn contended_key(case: Case) -> Followed {
     // A node hides the key from its own clients, and a gateway from its callers.
     let mut of_gateway = observation::from_leader(&root).await.unwrap();
     Inspector::default().inspect(&root, &mut of_gateway, |_| false).await;
-    for hidden in [case.wait(&monitor).await, case.take(&root, of_gateway)] {
-        assert!(hidden.message.text.ends_with("conflicts on one key"), "{:?}", hidden.message);
+    for hidden in [case.wait(&monitor).await.message, case.find(&of_gateway).unwrap()] {
+        assert!(hidden.text.ends_with("conflicts on one key"), "{hidden:?}");
     }
     let found = case.wait(&root).await;
     assert!(found.message.text.ends_with("conflicts on count/n"), "{:?}", found.message);

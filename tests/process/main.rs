@@ -37,6 +37,7 @@ mod documentation;
 mod durability;
 mod encryption;
 mod examples;
+mod findings;
 mod formation;
 mod full_disk;
 mod gateway_interface;

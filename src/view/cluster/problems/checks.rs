@@ -77,16 +77,15 @@ fn hint(node: NodeId, check: NodeCheck) -> String {
              directories and without --bootstrap"
                 .to_owned()
         }
-        NodeCheck::KeyFile => {
-            "before the node stops, restore that key, or run nomad encryption rotate to switch to the file's \
-             first key"
-                .to_owned()
-        }
+        NodeCheck::KeyFile => format!(
+            "restore that key before the node stops, or switch to the file's first key: run nomad encryption \
+             rotate --data DIR on {node}"
+        ),
         NodeCheck::KeyRotation => {
             format!("keep both keys, remove the cause, and run nomad encryption rotate --data DIR on {node}")
         }
         NodeCheck::Secret => format!(
-            "copy the current secret to {node}, or register its file: nomad token secret --rotate --secret-file F"
+            "copy the current secret to {node}, or register its file: nomad token secret --rotate --secret-file FILE"
         ),
         NodeCheck::PeerSecret => "give all nodes the same secret file, or correct --peers".to_owned(),
         NodeCheck::Time => {

@@ -154,7 +154,7 @@ pub fn find(evidence: Evidence<'_>) -> Vec<Problem> {
 
 fn no_quorum(cause: &str, nodes: &[NodeView]) -> Problem {
     let hint = match nodes.iter().all(NodeView::is_up) {
-        true => "check that the nodes reach each other: run nomad health --serving on each",
+        true => "nomad node links; if no link is down, run nomad health --serving --data DIR on each node",
         false => RECOVER_HINT,
     };
     let message = HealthMessage::new(Topic::Quorum, Severity::Bad, cause.to_owned(), hint);

@@ -139,6 +139,10 @@ async fn list(ui: &Ui, client: &Client) -> Result<(), Failure> {
         if let Some(error) = &feed.error {
             ui.warn(&format!("the feed {} is {}: {error}", feed.name, feed.state()));
         }
+        if feed.is_broken {
+            let remove = format!("nomad feed rm {}", feed.name);
+            ui.note(&format!("run {remove}, create the feed again, and then read the current data"));
+        }
     }
     Ok(())
 }

@@ -34,8 +34,9 @@ use nodenomad_model::wire::{BackupLog, BackupSchedule, CredentialKind, Credentia
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
     AcceptRequest, AddressEvidence, AvailableWrite, BalanceNote, CheckFinding, DamageEvent, DamageMark,
-    DamageRecords, ExpiringToken, MapReply, MonitorReply, MonitorRequest, NodeCheck, NodeEvidence,
-    ProcessorUse, ScrubAge, StalledJob, WorkerState, WorkerStatus, outbox_request, reply,
+    DamageRecords, ExpiringToken, Integrity, LaneId, LaneStatus, MapReply, MonitorReply, MonitorRequest,
+    NodeCheck, NodeEvidence, OutboxStatus, ProcessorUse, ScrubAge, StalledJob, WorkerState, WorkerStatus,
+    outbox_request, reply,
 };
 use nodenomad_replication::replica::directory;
 use nodenomad_simulation::wire_client::{WireClient, prepare};
@@ -94,33 +95,34 @@ cases! {
     Topic::Certificate(_) => expiring_certificate,
     Topic::Token(_) => expiring_token,
     Topic::RoundTrip(_) => long_round_trip,
-    Topic::Links(_) => broken_link,
+    Topic::Links(_) => broken_link | lossy_node,
     Topic::Address(_) => unreachable_address,
     Topic::Lag(_) => lagging_replicas,
-    Topic::Drain(_) => drain | drained_node,
-    Topic::Outbox(_) => undelivered_write,
+    Topic::Drain(_) => drain | drained_node | draining_outbox,
+    Topic::Outbox(_) => undelivered_write | corrupt_outbox,
     Topic::Check(..) => missing_files | peer_with_another_secret | unknown_check,
     Topic::SecondCluster => second_cluster,
     Topic::TimeAhead => time_ahead,
-    Topic::Damage(..) => damage_in_repair | damage_without_a_quorum | damage_in_all_replicas | repaired_damage,
+    Topic::Damage(..) => damage_in_repair | damage_without_a_quorum | damage_in_all_replicas | repaired_damage
+        | disputed_replicas | damaged_meta_shard,
     Topic::Scrubs => overdue_scrub,
-    Topic::Shards(_) => missing_replicas,
-    Topic::Backups => late_backup | late_backup_log,
+    Topic::Shards(_) => missing_replicas | no_node_for_a_third_replica,
+    Topic::Backups => late_backup | late_backup_log | starting_backup_log,
     Topic::Class(_) => full_class,
     Topic::Region(_) => dependence_on_a_region,
     Topic::DiskGrowth(_) => filling_disk,
-    Topic::NodeCount => too_few_nodes,
+    Topic::NodeCount => too_few_nodes | too_few_processors,
     Topic::Balance(_) => busy_node | node_with_a_hot_key,
     Topic::HotShard(_) => hot_shard,
-    Topic::StalledJob(_) => stalled_job | job_with_a_silent_target,
+    Topic::StalledJob(_) => stalled_job | job_with_a_silent_target | job_with_a_running_target,
     Topic::HistoryCut(_) => history_cut,
-    Topic::Worker(..) => feed_at_risk | view_without_an_owner | failing_tasks,
+    Topic::Worker(..) => feed_at_risk | broken_feed | view_without_an_owner | failing_tasks | failing_lane,
     Topic::Latency => latency_spike,
     Topic::Starved(_) => starved_host,
     Topic::DeadLetters => dead_letter,
     Topic::OldLock(_) => old_lock,
     Topic::Contention(_) => contended_key,
-    Topic::Placement(_) => spilled_class,
+    Topic::Placement(_) => spilled_class | class_with_too_few_nodes,
     Topic::Permissions => unenforced_permissions,
 }
 
@@ -214,6 +216,12 @@ async fn with_edited_reports(world: &World, client: &Client, edit: impl FnOnce(&
 }
 
 impl Found {
+    /// Checks which of its topic's findings this is.
+    fn saying(self, text: &str) -> Found {
+        assert!(self.message.text.contains(text), "{:?} lacks {text:?}", self.message);
+        self
+    }
+
     /// The output of the hint's commands must contain each of `expected`.
     async fn shows(&self, expected: &[&str]) -> Followed {
         let output = self.run().await;
@@ -370,13 +378,22 @@ async fn leader_out_of_reach(case: Case) -> Followed {
     case.wait_until_gone(&client, "UDP passes").await
 }
 
-async fn two_nodes(case: Case) -> Followed {
+/// Reports a cluster from which one of three nodes has been removed.
+async fn without_n3(case: &Case) -> Found {
     let client = case.world.start_cluster(3).await;
     let found = case.edit(&client, |it| {
         it.map.nodes.retain(|node| node.node != 3);
         it.map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|replica| replica.node != 3));
     });
-    found.await.shows(&["--join"]).await
+    found.await
+}
+
+async fn two_nodes(case: Case) -> Followed {
+    without_n3(&case).await.shows(&["--join"]).await
+}
+
+async fn no_node_for_a_third_replica(case: Case) -> Followed {
+    without_n3(&case).await.saying("2 of 3 replicas").shows(&["--join"]).await
 }
 
 async fn silent_node(case: Case) -> Followed {
@@ -447,6 +464,24 @@ async fn too_few_nodes(case: Case) -> Followed {
     let output = found.await.run().await;
     assert!(output.split_once("big/").is_some_and(|(_, rest)| rest.contains("--join")), "{output}");
     Followed
+}
+
+async fn too_few_processors(case: Case) -> Followed {
+    let client = case.world.start_single_node().await;
+    sleep(2 * SECOND).await;
+    let observer = edited_replies::client(&case.world, |received| match &mut received.body {
+        Some(reply::Body::Monitor(poll)) => {
+            poll.nodes.iter_mut().for_each(|node| node.processors = 2);
+            received.evidence.iter_mut().for_each(|evidence| evidence.processors = None);
+        }
+        Some(reply::Body::History(history)) => {
+            let step = |_| LoadStep { covered_ms: 1000, cpu_ms: 1980, ..LoadStep::default() };
+            history.points = (0..60).map(step).collect();
+        }
+        _ => {}
+    });
+    let found = Found { client, ..case.wait(&observer.await).await };
+    found.saying("to keep processor use below").shows(&["--join"]).await
 }
 
 async fn busy_node(case: Case) -> Followed {
@@ -538,6 +573,14 @@ async fn broken_link(case: Case) -> Followed {
     case.wait(&cut_link(&case.world).await).await.shows(&["n2 n3 down"]).await
 }
 
+async fn lossy_node(case: Case) -> Followed {
+    let client = cut_link(&case.world).await;
+    let found = case.edit(&client, |it| {
+        (it.evidence.node, it.evidence.cut_off) = (2, "loses packets".to_owned());
+    });
+    found.await.saying("n2 loses packets, and refuses requests").shows(&["LOST CAUSE", "n2 n3 down"]).await
+}
+
 async fn lagging_replicas(case: Case) -> Followed {
     let client = cut_link(&case.world).await;
     let found = case.edit(&client, |it| {
@@ -558,12 +601,57 @@ async fn drain(case: Case) -> Followed {
     case.wait(&client).await.shows(&["n3 is draining, ", "It still holds", "Try: nomad migrate ls"]).await
 }
 
-async fn drained_node(case: Case) -> Followed {
+async fn with_n4_drained(case: &Case) -> Client {
     let client = case.world.start_cluster(4).await;
     execute(&client, "node drain n4").await.unwrap();
     let is_drained = || async { case.wait(&client).await.message.text == "n4 is drained" };
     case.world.until("n4 is drained", 60 * SECOND, is_drained).await;
-    case.resolve(&client).await
+    client
+}
+
+async fn drained_node(case: Case) -> Followed {
+    case.resolve(&with_n4_drained(&case).await).await
+}
+
+/// Reports three writes in the outbox of `node`, of which `lost` are corrupt.
+fn fill_outbox(reports: &mut Reports, node: u64, lost: u64) {
+    let status = reports.poll.nodes.iter_mut().find(|it| it.node == node).unwrap();
+    status.outbox = Some(Box::new(OutboxStatus { pending: 3, lost, ..OutboxStatus::default() }));
+}
+
+/// Returns a client to which every node lists those three writes, as lane 7 of `node`.
+async fn listing_a_lane(world: &World, node: u64, lost: u64) -> Client {
+    let client = edited_replies::client(world, move |received| {
+        if let Some(reply::Body::Outbox(outbox)) = &mut received.body {
+            let (lane, problem) = (Some(LaneId { node, number: 7 }), "a fault".to_owned());
+            outbox.lanes = vec![LaneStatus { lane, pending: 3, lost, problem, ..LaneStatus::default() }];
+        }
+    });
+    client.await
+}
+
+async fn draining_outbox(case: Case) -> Followed {
+    case.world.services.borrow_mut().outbox = true;
+    let found = case.edit(&with_n4_drained(&case).await, |it| fill_outbox(it, 4, 0)).await;
+    let found = Found { client: listing_a_lane(&case.world, 4, 0).await, ..found };
+    found.saying("n4 is draining its outbox").shows(&["n4/7 n4 3 - a fault"]).await
+}
+
+async fn corrupt_outbox(case: Case) -> Followed {
+    case.world.services.borrow_mut().outbox = true;
+    let found = case.reported(|it| fill_outbox(it, 1, 2)).await;
+    let found = Found { client: listing_a_lane(&case.world, 1, 2).await, ..found };
+    found.saying("corrupt writes").shows(&["n1/7 n1 3 - 2 lost", "nomad outbox drop n1/7"]).await
+}
+
+async fn failing_lane(case: Case) -> Followed {
+    case.world.services.borrow_mut().outbox = true;
+    let (kind, subject, detail) = ("outbox lane".to_owned(), "n1/7".to_owned(), "a fault".to_owned());
+    let state = WorkerState::WorkerRetrying.into();
+    let task = WorkerStatus { node: 1, kind, subject, state, detail, for_ms: 90_000 };
+    let found = case.reported(|it| it.workers.push(task)).await;
+    let found = Found { client: listing_a_lane(&case.world, 1, 0).await, ..found };
+    found.saying("outbox lane n1/7 has been failing").shows(&["n1/7 n1 3 - a fault"]).await
 }
 
 /// Starts `count` nodes, which accept the writes under `a/` before they commit them.
@@ -655,6 +743,27 @@ async fn damage_in_all_replicas(case: Case) -> Followed {
     case.wait(&client).await.shows(&["1 damaged", "shard s1 (", "to recover, add --apply"]).await
 }
 
+/// Reports damage in the only replica of a shard.
+async fn marked(case: &Case, shard: u64, integrity: Integrity) -> Found {
+    let found = case.reported(|it| {
+        let replica = it.map.shards.iter().find(|record| record.shard == shard).unwrap().replicas[0].replica;
+        let marks = vec![DamageMark { shard, replica, integrity: integrity.into(), is_set_aside: false }];
+        it.evidence.damage = Some(DamageRecords { marks, ..DamageRecords::default() });
+    });
+    found.await
+}
+
+async fn disputed_replicas(case: Case) -> Followed {
+    let text = "replicas differ without a majority";
+    assert!(include_str!("../../docs/troubleshooting.md").contains(text));
+    marked(&case, 1, Integrity::Disputed).await.saying(text).advises("docs/troubleshooting.md").await
+}
+
+async fn damaged_meta_shard(case: Case) -> Followed {
+    let found = marked(&case, 0, Integrity::Corrupt).await.saying("damage in s0; no replica is sound");
+    found.shows(&["0 sound", "Write the surviving data as a backup"]).await
+}
+
 async fn repaired_damage(case: Case) -> Followed {
     let found = case.reported(|it| {
         let event = DamageEvent { shard: 1, replica: 99, at_ms: it.poll.now_ms, cause: "a fault".to_owned() };
@@ -690,6 +799,16 @@ async fn late_backup_log(case: Case) -> Followed {
     let log = BackupLog { place: place.clone(), keep_ms: LOG_KEEP_MIN_MS, ..Default::default() };
     backups::set_log(&client, log).await.unwrap();
     case.edit(&client, |it| it.poll.now_ms += 3_600_000).await.shows(&[&place]).await
+}
+
+/// No service writes the log of this node, so the log does not get beyond its start.
+async fn starting_backup_log(case: Case) -> Followed {
+    let client = case.world.start_single_node().await;
+    let (place, upto) = ("/backups".to_owned(), client.fresh_snapshot().await.unwrap().at().0);
+    let log = BackupLog { place, keep_ms: LOG_KEEP_MIN_MS, upto, ..Default::default() };
+    case.world.machine(0).node().requests.metadata.write(&SystemKey::BackupLog, &log, None).await.unwrap();
+    let found = case.wait(&client).await.saying("the backup log is starting");
+    found.shows(&["/backups", "none yet: the log is catching up"]).await
 }
 
 async fn unenforced_permissions(case: Case) -> Followed {
@@ -731,6 +850,13 @@ async fn job_with_a_silent_target(case: Case) -> Followed {
     found.shows(&["the move is stalled for", "n3 is silent", "Try: start n3"]).await
 }
 
+async fn job_with_a_running_target(case: Case) -> Followed {
+    let (name, cause) = ("the move".to_owned(), "no response".to_owned());
+    let job = StalledJob { shard: 1, name, stalled_ms: 90_000, cause, target: 1 };
+    let found = case.reported(|it| it.evidence.stalled_jobs.push(job)).await;
+    found.advises(&format!("check that all nodes reach n1 at {}", case.world.machine(0).address)).await
+}
+
 async fn feed_at_risk(case: Case) -> Followed {
     let client = case.world.start_single_node().await;
     client.create_feed("orders", b"order/", Some(120 * SECOND)).await.unwrap();
@@ -739,6 +865,15 @@ async fn feed_at_risk(case: Case) -> Followed {
     let found = case.wait(&client).await;
     assert!(found.message.text.starts_with("feed orders is at risk of breaking"), "{:?}", found.message);
     found.shows(&["LAG HELD KEEP", "orders "]).await
+}
+
+async fn broken_feed(case: Case) -> Followed {
+    let client = case.world.start_single_node().await;
+    client.create_feed("orders", b"order/", Some(120 * SECOND)).await.unwrap();
+    client.put(b"order/1", "").await.unwrap();
+    sleep(150 * SECOND).await;
+    let found = case.wait(&client).await.saying("feed orders is broken");
+    found.shows(&["orders broken ", "the feed orders is broken: ", "nomad feed rm orders"]).await
 }
 
 async fn create_view(client: &Client) {
@@ -843,4 +978,12 @@ async fn spilled_class(case: Case) -> Followed {
     let client = case.world.start_single_node().await;
     client.set_class(b"d/", "persistent", &["placement=performance", "spill=yes"]).await.unwrap();
     case.resolve(&client).await
+}
+
+async fn class_with_too_few_nodes(case: Case) -> Followed {
+    let client = case.world.start_cluster(3).await;
+    sleep(3 * SECOND).await;
+    client.set_class(b"d/", "persistent", &["copies=3"]).await.unwrap();
+    execute(&client, "node drain n3 --force").await.unwrap();
+    case.wait(&client).await.saying("needs 3 nodes, but only 2 are available").shows(&["--join"]).await
 }

@@ -59,6 +59,8 @@ fn rotation_repairs_a_changed_key_file_and_an_unfinished_rotation() {
     private_file::write(&file, &first).unwrap();
     cluster.nodes[0].env = vec![("NODENOMAD_ENCRYPTION_KEY_FILE", file.display().to_string())];
     cluster.restart_all_with(&["--bootstrap"]);
+    // The first command issues the context, which needs the key that is about to be replaced.
+    cluster.wait_until_healthy();
     let follow = |hint: &str, text: &str| {
         assert!(hint.ends_with(" on n1"), "{hint}");
         let ids = succeeds(&cluster, &format!("encryption key-ids --encryption-key-file {}", file.display()));

@@ -27,6 +27,9 @@ pub async fn show(ui: &Ui, client: &Client, from: u64, limit: usize) -> Result<(
     let numbers =
         || listing.dead_letters.iter().flatten().map(|letter| letter.number.to_string()).collect::<Vec<_>>();
     ui.show(&listing, || render(ui, &listing), || numbers().join("\n"))?;
+    if let Some(LaneView { lane, .. }) = listing.lanes.iter().find(|lane| lane.lost > 0) {
+        ui.note(&format!("if no node has an intact copy, give up the lost writes: nomad outbox drop {lane}"));
+    }
     if let Some(next) = listing.next {
         ui.note(&format!("there are more dead letters: nomad outbox ls --from {next}"));
     }

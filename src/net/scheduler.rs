@@ -228,7 +228,7 @@ impl Pace {
             Exec::Threads => {
                 self.charge(MODELED_STEP_COST);
                 // Linux lets a thread run for several steps before a woken one, and a write wakes about ten threads.
-                std::thread::yield_now();
+                self.lane.exec.yield_thread();
                 let ticket = self.lane.charged();
                 while let Err(wait) = self.lane.turn(ticket) {
                     self.lane.exec.sleep_thread(wait);

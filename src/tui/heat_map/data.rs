@@ -9,7 +9,7 @@ use ratatui::text::Span;
 
 use super::HeatMap;
 use super::render::node_name;
-use super::samples::ShardHeat;
+use super::samples::{BUSY_MIN_PER_S, ShardHeat};
 use crate::columns::Column;
 use crate::grid;
 use crate::list::Sorting;
@@ -29,7 +29,8 @@ impl HeatMap {
         let (bytes, keys): (u64, u64) = sum(&self.shards);
         let title =
             Span::styled(format!("Data by key range: {}, {} keys", size(bytes), short_count(keys)), STRONG);
-        let inside = panel(buffer, area, title, Span::styled("no load was measured", MUTED), Color::DarkGray);
+        let remark = Span::styled(format!("load below {BUSY_MIN_PER_S} per shard"), MUTED);
+        let inside = panel(buffer, area, title, remark, Color::DarkGray);
         let key_columns = inside.width / 4;
         let bar_columns = inside.width.saturating_sub(key_columns + FIGURES_COLUMNS);
         let columns = [

@@ -1,5 +1,5 @@
-//! A heat map of the key space over time. Each row is a key range, and each column is a period. Without any
-//! load, the rows show their data instead.
+//! A heat map of the key space over time. Each row is a key range, and each column is a period. While the
+//! cluster is nearly idle, the rows show their data instead.
 //!
 //! The rates of shards come with every poll. The load within a busy shard is estimated from the quantiles that its
 //! leader samples for splits. The history stores keys and not rows, so after a split the past appears in the new rows.

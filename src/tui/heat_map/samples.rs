@@ -14,6 +14,8 @@ const SAMPLES_MAX: usize = 240;
 const SHARDS_KEPT: usize = 96;
 /// A poll describes at most this much time, so an outage leaves a gap.
 const POLL_MAX_MS: u64 = 5_000;
+/// A lower load counts as idle. Browsing the keys, a single scan and background scans all cause some load.
+pub const BUSY_MIN_PER_S: u64 = 20;
 
 /// An internal key. It is a copy, because a slice of a response would keep the whole response in memory.
 pub type Bound = Arc<[u8]>;
@@ -139,11 +141,11 @@ impl History {
         self.0.first().zip(self.last()).map_or(0, |(first, last)| last.until_ms - first.from_ms)
     }
 
-    /// Whether there are samples, and those of the last `window_ms` have no load.
+    /// Whether there are samples, and no shard has reached [`BUSY_MIN_PER_S`] in the last `window_ms`.
     pub fn is_idle(&self, window_ms: u64) -> bool {
         self.last().is_some_and(|last| {
             let recent = self.0.iter().rev().take_while(|it| it.until_ms + window_ms > last.until_ms);
-            recent.flat_map(|sample| &sample.shards).all(|shard| shard.per_s == 0)
+            recent.flat_map(|sample| &sample.shards).all(|shard| shard.per_s < BUSY_MIN_PER_S)
         })
     }
 

@@ -105,10 +105,19 @@ fn the_data_replaces_the_load_while_the_window_has_none() {
 }
 
 #[test]
+fn stray_requests_do_not_replace_the_data() {
+    let (mut heat, unsampled) = (HeatMap::default(), details(everything(), &[]));
+    record(&mut heat, 0..5, &[19, 1], &unsampled);
+    assert_shows(&ascii(&heat), &["Data by key range", "load below 20 per shard"]);
+    record(&mut heat, 5..6, &[20, 0], &unsampled);
+    assert_shows(&ascii(&heat), &["Load by key range"]);
+}
+
+#[test]
 fn only_readable_bounds_are_displayed() {
     let mut heat = HeatMap::default();
     let restricted = details(Span { start: key("user/02"), end: key("user/03") }, &[]);
-    let model = record(&mut heat, 0..1, &[1, 9, 1, 1], &restricted);
+    let model = record(&mut heat, 0..1, &[10, 90, 10, 10], &restricted);
     assert_eq!(model.shard(1).unwrap().range, "up to user/01", "REST returns this label");
     let frame = ascii(&heat);
     assert_shows(&frame, &["(hidden) - user/02"]);
@@ -126,7 +135,7 @@ fn only_readable_bounds_are_displayed() {
         assert_eq!(shown.shard(1).unwrap().range, "up to (hidden)");
         assert_eq!(shown.shard(3).unwrap().range, third);
     }
-    record(&mut heat, 1..2, &[1, 9, 1, 1], &StatusDetails::default());
+    record(&mut heat, 1..2, &[10, 90, 10, 10], &StatusDetails::default());
     assert!(!ascii(&heat).contains("user/"));
 }
 

@@ -206,7 +206,7 @@ fn too_few_zones(selection: &Selection<'_>, nodes: &[&Node]) -> Option<Finding> 
             "needs {copies} nodes in at least 3 zones, with at most {DURABLE_PER_ZONE_MAX} in each, but the zones \
              allow only {slots}"
         ),
-        hint: "add nodes in other zones: nomad serve --zone NAME".to_owned(),
+        hint: "add nodes in other zones, each with --zone NAME: nomad token new".to_owned(),
     })
 }
 

@@ -227,13 +227,6 @@ impl Exec {
         Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
     }
 
-    /// Lets waiting threads run. Does nothing in a simulation.
-    pub(crate) fn yield_thread(&self) {
-        if let Exec::Threads = self {
-            std::thread::yield_now();
-        }
-    }
-
     /// Suspends blocking work. Does nothing in a simulation.
     pub(crate) fn sleep_thread(&self, duration: Duration) {
         if let Exec::Threads = self {

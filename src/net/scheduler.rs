@@ -219,16 +219,14 @@ impl Lane {
 }
 
 impl Pace {
-    /// Charges the work so far, lets waiting threads run, and sleeps until its class may continue. Cheap enough to call
-    /// every few microseconds. Hold no lock that requests need.
+    /// Charges the work so far, and sleeps until its class may continue. Cheap enough to call every few microseconds.
+    /// Hold no lock that requests need.
     pub fn step(&mut self) {
         match self.lane.exec {
             Exec::Inline { .. } => self.charge(MODELED_STEP_COST),
             Exec::Threads if self.charged_at.elapsed() < STEP => {}
             Exec::Threads => {
                 self.charge(MODELED_STEP_COST);
-                // Linux lets a thread run for several steps before a woken one, and a write wakes about ten threads.
-                self.lane.exec.yield_thread();
                 let ticket = self.lane.charged();
                 while let Err(wait) = self.lane.turn(ticket) {
                     self.lane.exec.sleep_thread(wait);

@@ -21,6 +21,8 @@ use nodenomad_view::view_model::ViewModel;
 use rows::{Prefixes, RowLoad};
 use samples::{Bound, History, ShardHeat};
 
+pub use samples::BUSY_MIN_PER_S;
+
 /// The lines that are not rows: the border, the time axis, the busiest leader, the legend and the selection.
 const FIXED_LINES: u16 = 7;
 /// The height on a terminal with 24 lines.

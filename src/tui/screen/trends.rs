@@ -12,6 +12,7 @@ use ratatui::style::Color;
 
 use super::{muted, styled};
 use crate::app::App;
+use crate::heat_map::BUSY_MIN_PER_S;
 use crate::tabs::Screen;
 use crate::theme::{MUTED, STRONG, Severity, SeverityStyle};
 use crate::timeline::Load;
@@ -21,6 +22,8 @@ use crate::widgets::{Ramp, braille, panel};
 const GUTTER: u16 = 5;
 /// An area with this many lines gets two rows of charts.
 const TWO_ROWS_LINES: u16 = 18;
+/// The window is divided into this many periods, to count those with requests.
+const IDLE_PERIODS: usize = 16;
 
 pub struct Trend {
     title: &'static str,
@@ -83,13 +86,19 @@ fn percentiles(load: &Load<'_>, permille: u64) -> Option<[u64; 2]> {
     Some([&slot.read_counts, &slot.write_counts].map(|counts| FINE.percentile_us(counts, permille)))
 }
 
-/// Two or four charts, the most useful first. Those of an idle cluster's requests would be empty.
+/// Two or four charts, the most useful first. Those of the requests would be mostly empty if there are only a few
+/// now and then, so only the Charts screen shows such requests.
 pub fn useful(app: &App, model: &ViewModel) -> &'static [Trend] {
+    let loads = app.timeline.loads(&app.history, app.shown(), IDLE_PERIODS);
+    let rates =
+        Vec::from_iter(loads.iter().filter_map(REQUESTS.values).map(|[reads, writes]| reads + writes));
+    let active = rates.iter().filter(|rate| **rate > 0).count();
     let is_idle = model.unknown().is_none()
-        && app.timeline.loads(&app.history, app.shown(), 1).first().and_then(REQUESTS.values) == Some([0, 0]);
+        && 2 * active < rates.len()
+        && rates.iter().all(|rate| *rate < BUSY_MIN_PER_S);
     match app.screen {
+        Screen::Charts if active > 0 || !is_idle => &[REQUESTS, P99, P50, RESOURCES],
         _ if is_idle => &[RESOURCES, DISKS],
-        Screen::Charts => &[REQUESTS, P99, P50, RESOURCES],
         _ => &[REQUESTS, P99, RESOURCES, DISKS],
     }
 }

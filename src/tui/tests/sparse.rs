@@ -31,9 +31,15 @@ pub fn store_last_minute(app: &mut App) {
     app.update(Event::Timeline(Box::new(update)), Instant::now());
 }
 
-fn idle(keys: &str, (width, height): (u16, u16)) -> App {
+fn idle(keys: &str, size: (u16, u16)) -> App {
+    with_reads(keys, size, 0, 0)
+}
+
+/// A cluster whose only requests are `per_s` reads in each of the last `seconds`.
+fn with_reads(keys: &str, (width, height): (u16, u16), per_s: u32, seconds: usize) -> App {
     let (map, mut response) = fixtures::healthy(3, 6);
     response.moments.iter_mut().for_each(|it| (it.read_counts, it.write_counts) = Default::default());
+    response.moments.iter_mut().rev().take(seconds).for_each(|it| it.read_counts = vec![0, 0, per_s.into()]);
     response.shard_loads.iter_mut().for_each(|it| (it.operations_per_s, it.p99_us) = (0, 0));
     response.node_loads.iter_mut().for_each(|it| (it.cpu_permille, it.redis_per_s) = (20, 0));
     let polled = Sample { details: details(everything(), &[]), ..*sample((map, response)) };
@@ -53,6 +59,16 @@ async fn an_idle_cluster_has_no_flat_chart_and_no_blank_map() {
         assert!(!text.contains("Requests/s") && !text.contains("Load by key range"), "{text}");
         insta::assert_snapshot!(name, text);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn occasional_requests_are_charted_only_on_the_charts_screen() {
+    let is_charted = |key, per_s, seconds| {
+        frame(&with_reads(key, SIZES[0], per_s, seconds), SIZES[0]).contains("Requests/s")
+    };
+    assert!(!is_charted("1", 10, 8) && is_charted("6", 10, 8));
+    assert!(is_charted("1", 10, 40), "a light but steady load");
+    assert!(is_charted("1", 200, 2), "a burst");
 }
 
 #[tokio::test(start_paused = true)]

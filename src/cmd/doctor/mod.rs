@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use nodenomad_admin::findings::Inspector;
 use nodenomad_client::Client;
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_net::identity::Validity;
-use nodenomad_net::transport::quic::now_ms;
 use nodenomad_view::cluster::problems::checks;
 use nodenomad_view::probe::{self, Probe};
 use nodenomad_view::severity::Severity;
@@ -142,7 +142,7 @@ fn tunnel(client: &Client) -> Option<Finding> {
 
 /// Checks the expiry of the context's certificate, after automatic renewal has been attempted.
 fn certificate(validity: Validity) -> Finding {
-    let left_ms = validity.until_ms.saturating_sub(now_ms());
+    let left_ms = validity.until_ms.saturating_sub(SystemWallClock.now_ms());
     let text = format!("your certificate is valid for {}", humanize::short_duration(left_ms));
     match view_model::certificate_severity(left_ms, validity.lifetime_ms()) {
         Severity::Good => local(Severity::Good, text, ""),
@@ -157,7 +157,7 @@ fn certificate(validity: Validity) -> Finding {
 
 /// Compares this machine's clock with the cluster's.
 fn clock(cluster_ms: u64) -> Option<Finding> {
-    let offset_ms = now_ms().abs_diff(cluster_ms);
+    let offset_ms = SystemWallClock.now_ms().abs_diff(cluster_ms);
     (offset_ms > CLOCK_OFFSET_MAX_MS).then(|| {
         let text = format!(
             "this machine's clock differs from the cluster's by {}",

@@ -8,7 +8,7 @@ use ratatui::style::Color;
 use ratatui::text::Span;
 
 use super::HeatMap;
-use super::render::node_name;
+use super::labels::node_name;
 use super::samples::{BUSY_MIN_PER_S, ShardHeat};
 use crate::columns::Column;
 use crate::grid;

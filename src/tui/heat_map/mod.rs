@@ -8,8 +8,9 @@
 
 mod samples;
 mod rows;
-mod render;
+mod labels;
 mod data;
+mod render;
 
 use std::cmp::Reverse;
 

@@ -1,23 +1,21 @@
 //! Draws the heat map. Each level of load has its own shade, so colour is optional.
 
-use bytes::Bytes;
-use nodenomad_model::data::key::Key;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::wire::SplitObstacle;
 use nodenomad_view::humanize::{format_duration, short_count};
-use nodenomad_view::{escape, key_bounds};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};
 use ratatui::text::{Line, Span};
 
 use super::data;
+use super::labels::node_name;
 use super::rows::{self, RowLoad};
 use super::samples::Sample;
 use super::{FIXED_LINES, HeatMap};
 use crate::list::first_visible_row;
 use crate::theme::{MUTED, SELECTED, STRONG};
-use crate::widgets::{LineWriter, pane, sparkline, tail};
+use crate::widgets::{LineWriter, pane, sparkline};
 
 const SHADES: [(&str, Color); 5] = [
     ("-", Color::DarkGray),
@@ -167,25 +165,6 @@ impl HeatMap {
             short_count(shard.per_s)
         ));
     }
-
-    /// Formats a bound. A long one loses its beginning, which its neighbors usually share.
-    pub(super) fn label(&self, bound: &[u8], width: usize) -> String {
-        let key = Key::from_internal(Bytes::copy_from_slice(bound)).ok();
-        let Some(key) = key.filter(|_| key_bounds::is_visible(&self.readable, bound)) else {
-            return key_bounds::HIDDEN.to_owned();
-        };
-        let name = escape::cell(&key.display_name());
-        let text = match key.database().map_or(0, |database| database.number()) {
-            0 if name.is_empty() => "(first key)".to_owned(),
-            0 => name,
-            number => format!("(db {number}) {name}"),
-        };
-        tail(&text, width)
-    }
-}
-
-pub(super) fn node_name(node: Option<u64>) -> String {
-    node.map_or("none".to_owned(), |node| NodeId(node).to_string())
 }
 
 fn shade_of(load: RowLoad, scale: &Scale) -> Span<'static> {

@@ -396,7 +396,7 @@ impl RunningBackup {
     ) -> Result<Option<BackupPart>, BackupError> {
         let mut builder = self.start_chunk(previous.at);
         let (mut changed, mut changed_bytes) = (0_u64, 0);
-        let mut pages = snapshot.stored(previous.range(), previous.at);
+        let mut pages = snapshot.stored_in_background(previous.range(), previous.at);
         let mut next = pages.try_next().await?;
         while let Some(rows) = next {
             let new = rows.iter().filter(|row| row.value.is_some());
@@ -430,7 +430,7 @@ impl RunningBackup {
     ) -> Result<Vec<BackupPart>, BackupError> {
         let (mut parts, mut builder, mut start) =
             (Vec::new(), self.start_chunk(Timestamp::ZERO), range.start.clone());
-        let mut pages = snapshot.stored(range.clone(), Timestamp::ZERO);
+        let mut pages = snapshot.stored_in_background(range.clone(), Timestamp::ZERO);
         let mut next = pages.try_next().await?;
         while let Some(rows) = next {
             if let Some(first) =

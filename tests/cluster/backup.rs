@@ -294,6 +294,32 @@ fn a_backup_builds_only_on_a_reliable_scan() {
 }
 
 #[test]
+fn each_page_of_a_backup_uses_the_share_of_maintenance() {
+    for_seeds("each_page_of_a_backup_uses_the_share_of_maintenance", [1], |world| async move {
+        let client = world.start_single_node().await;
+        for n in 0..200 {
+            client.put(format!("k{n}").as_bytes(), vec![7; 20_000]).await.unwrap();
+        }
+        let seconds = || -> f64 {
+            let (text, series) = (
+                world.machine(0).node().metrics.text(),
+                "nodenomad_background_cpu_seconds_total{class=\"maintenance\"} ",
+            );
+            text.lines().find_map(|line| line.strip_prefix(series)).unwrap().parse().unwrap()
+        };
+        let (before, (repository, _disk)) = (seconds(), repository().await);
+        let replicas = world.machine(0).node().shards.all();
+        let user_shard = replicas.iter().max_by_key(|replica| replica.shard).unwrap();
+        let requests = user_shard.counts.client_requests();
+        let job = BackupJob { client, repository, exec: EXEC, full: true, manual: false, bytes_per_s: None };
+        job.run(|_| ()).await.unwrap();
+        assert!(user_shard.counts.client_requests() >= requests, "the pages must not hide other requests");
+        // The rows fill over 30 pages, and a simulation charges 250 µs for a step.
+        assert!(seconds() - before > 30.0 * 250e-6, "{before} and {}", seconds());
+    });
+}
+
+#[test]
 fn a_faulty_scan_fails_the_backup() {
     for_seeds("a_faulty_scan_fails_the_backup", [1], |world| async move {
         const UNFLUSHED: u64 = 30;

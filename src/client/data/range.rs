@@ -132,6 +132,8 @@ struct Projection {
     known: Timestamp,
     /// Whether all pages must belong to one snapshot, if the query is linearizable.
     is_snapshot: bool,
+    /// Whether a busy node may delay the pages in favor of other requests.
+    background: bool,
 }
 
 /// The position of a scan in progress.
@@ -151,11 +153,11 @@ struct RangeCursor {
 
 impl Projection {
     fn keys(which: net::Rows) -> Projection {
-        Projection { which, keys_only: true, known: Timestamp::ZERO, is_snapshot: false }
+        Projection { keys_only: true, ..Projection::rows(which, Timestamp::ZERO) }
     }
 
     fn rows(which: net::Rows, known: Timestamp) -> Projection {
-        Projection { which, keys_only: false, known, is_snapshot: false }
+        Projection { which, keys_only: false, known, is_snapshot: false, background: false }
     }
 
     fn in_snapshot(self) -> Projection {
@@ -239,6 +241,15 @@ impl Client {
         self.pages(query, Projection::rows(net::Rows::All, known)).boxed()
     }
 
+    /// Like [`Client::stored`], within each node's share of CPU time for maintenance.
+    pub(crate) fn stored_in_background(
+        &self,
+        query: RangeQuery,
+        known: Timestamp,
+    ) -> BoxStream<'static, Result<Vec<StoredRow>, Error>> {
+        self.pages(query, Projection { background: true, ..Projection::rows(net::Rows::All, known) }).boxed()
+    }
+
     fn scan(
         &self,
         query: RangeQuery,
@@ -316,7 +327,7 @@ impl RangeCursor {
         let make_request = |route: &Route| {
             let part = self.remaining.intersection(&route.range);
             let (shard, start, end) = (route.shard.0, part.start.to_bytes(), part.end_to_wire());
-            let Projection { which, keys_only, known, .. } = self.projection;
+            let Projection { which, keys_only, known, background, .. } = self.projection;
             let (reverse, which, known) = (self.query.reverse, which.into(), known.0);
             let snapshot = self.snapshot.filter(|_| !self.is_in_memory(route));
             let options = Some(net::ReadOptions { at: snapshot.map_or(options.at, |at| at.0), ..options });
@@ -330,6 +341,7 @@ impl RangeCursor {
                 keys_only,
                 which,
                 known,
+                background,
             })
         };
         let find = |map: &ClusterMap| self.find(map).cloned();

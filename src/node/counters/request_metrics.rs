@@ -64,14 +64,16 @@ pub struct RequestMetrics {
 pub fn operation(body: &request::Body) -> usize {
     match body {
         request::Body::Get(_) => 0,
-        request::Body::Range(_) | request::Body::Scan(_) | request::Body::Checksum(_) => 1,
+        // The reads of a backup wait for their share of CPU time, and must not raise the latency of other reads.
+        request::Body::Range(range) if range.background => 5,
+        request::Body::Range(_) | request::Body::Scan(_) => 1,
         request::Body::Write(_) => WRITE,
         request::Body::Memory(req) if req.identity.is_some() => WRITE,
         request::Body::Memory(_) => 0,
         request::Body::Tier(_) => 6,
         request::Body::Map(_) => 3,
         request::Body::Status(_) => 4,
-        request::Body::Digest(_) => 5,
+        request::Body::Digest(_) | request::Body::Checksum(_) => 5,
         request::Body::Admin(_) => 6,
         request::Body::Monitor(_) | request::Body::History(_) | request::Body::Debug(_) => 7,
         // Measuring is slow by design, and must not raise the latency of reads.

@@ -49,7 +49,8 @@ pub(super) struct Summary {
 }
 
 impl Summary {
-    /// Returns `None` for requests that do not read or write keys, and for watches, which are meant to wait.
+    /// Returns `None` for requests that do not read or write keys, and for those that are meant to wait: watches,
+    /// and the pages of a backup.
     pub(super) fn of(
         id: u64,
         shard: ShardId,
@@ -60,7 +61,7 @@ impl Summary {
         let first = |operations: &[Operation]| operations.first().map(|operation| operation.key.clone());
         let (operation, key) = match body {
             request::Body::Get(get) => ("get", Some(get.key.clone())),
-            request::Body::Range(range) => ("range", Some(range.start.clone())),
+            request::Body::Range(range) if !range.background => ("range", Some(range.start.clone())),
             request::Body::Write(req) => {
                 ("write", req.write.as_ref().or(shared_writes.first()).and_then(|it| first(&it.operations)))
             }

@@ -205,8 +205,14 @@ async fn first_keys(
         return Ok((Vec::new(), None));
     }
     let request = ReadRequest { consistency: Consistency::Linearizable, at: None, seen: Timestamp::ZERO };
-    let page =
-        PageRequest { range, limit, max_bytes: 1 << 20, reverse: false, projection: Projection::NO_VALUES };
+    let page = PageRequest {
+        range,
+        limit,
+        max_bytes: 1 << 20,
+        reverse: false,
+        projection: Projection::NO_VALUES,
+        is_background: false,
+    };
     let (page, _) = replica.range(page, request).await?;
     Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next))
 }

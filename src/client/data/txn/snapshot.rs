@@ -85,6 +85,17 @@ impl Snapshot {
         self.client.stored(RangeQuery { options: self.options(), ..RangeQuery::new(range) }, known)
     }
 
+    /// Like [`Snapshot::stored`], for a backup. A busy node delays the pages in favor of other requests.
+    #[doc(hidden)]
+    pub fn stored_in_background(
+        &self,
+        range: KeyRange,
+        known: Timestamp,
+    ) -> BoxStream<'static, Result<Vec<StoredRow>, Error>> {
+        let query = RangeQuery { options: self.options(), ..RangeQuery::new(range) };
+        self.client.stored_in_background(query, known)
+    }
+
     /// Like [`Snapshot::stored`], for at most `limit` rows.
     #[doc(hidden)]
     pub fn first_rows(

@@ -78,6 +78,8 @@ pub struct PageRequest {
     pub max_bytes: usize,
     pub reverse: bool,
     pub projection: Projection,
+    /// Whether the page waits for the node's share of CPU time for maintenance.
+    pub is_background: bool,
 }
 
 /// Why a read failed. Nothing was changed.
@@ -177,11 +179,13 @@ impl Replica {
         page: PageRequest,
         request: ReadRequest,
     ) -> Result<(ScanPage, Timestamp), ReadError> {
-        let begin = Instant::now();
+        let (begin, is_background) = (Instant::now(), page.is_background);
         self.key_sample.record(1, |_| page.range.start.as_bytes());
         let found = self.read_page(page, request).await;
         found.iter().for_each(|(page, _)| self.counts.add_read(page.rows.len()));
-        self.counts.read_seconds.observe_time(begin.elapsed());
+        if !is_background {
+            self.counts.read_seconds.observe_time(begin.elapsed());
+        }
         found
     }
 
@@ -335,7 +339,10 @@ impl Replica {
             reverse: page.reverse,
             projection: page.projection,
         };
-        let rows = self.store.range_async(wanted, &bounds).await;
+        let rows = match page.is_background {
+            true => Box::pin(self.store.range_in_background(wanted, &bounds)).await,
+            false => self.store.range_async(wanted, &bounds).await,
+        };
         self.check_history(request.at)?;
         self.check_covers(wanted)?;
         Ok((rows?, evaluated_at))

@@ -170,6 +170,7 @@ impl NodeRequestHandler {
             max_bytes: PAGE_MAX_BYTES,
             reverse: false,
             projection: Projection::ALL,
+            is_background: false,
         };
         let (page, _) = meta.range(page, request).await.map_err(|error| self.read_failure(error))?;
         Ok(VersionPage { versions: page.rows, next: page.next.map(|key| (key, Timestamp::ZERO)) })

@@ -202,9 +202,11 @@ impl NodeRequestHandler {
             max_bytes: knob(Knob::ReplyBytes, max_bytes),
             reverse: req.reverse,
             projection: Projection { keys_only: req.keys_only, known: Some(Timestamp(req.known)) },
+            is_background: req.background,
         };
         let replica = self.shard(req.shard)?;
-        if which == wire::Rows::All {
+        // A page that waits for the share of maintenance is not counted as a request in the first place.
+        if which == wire::Rows::All && !req.background {
             replica.counts.add_background_scan();
         }
         let request = read_request(req.options);

@@ -45,6 +45,8 @@ pub struct Memtable {
     writes: u64,
     /// At least one version had a TTL.
     has_expiries: bool,
+    /// The lowest timestamp that was written.
+    lowest_stamp: Option<Timestamp>,
 }
 
 impl Memtable {
@@ -69,6 +71,7 @@ impl Memtable {
         self.live_bytes += value_len(&version);
         self.live_rows += u64::from(version.value.is_some());
         self.has_expiries |= version.expires_at.is_some();
+        self.lowest_stamp = Some(self.lowest_stamp.map_or(version.stamp, |lowest| lowest.min(version.stamp)));
         if let Some(row) = self.find(key, hash) {
             let versions = &mut self.rows.get_mut(row).1;
             assert!(versions.newest().stamp < version.stamp, "versions of a key are written in order");
@@ -164,6 +167,11 @@ impl Memtable {
         let rows = self.rows.len();
         let taken = keys.min(rows);
         (0..taken).map(move |n| &self.rows.get((n * rows / taken) as u32).0)
+    }
+
+    /// Returns true if a read at `at` may see any version.
+    pub fn may_be_visible_at(&self, at: Option<Timestamp>) -> bool {
+        self.lowest_stamp.is_some_and(|lowest| at.is_none_or(|at| lowest <= at))
     }
 
     /// Returns true if any version may have a TTL.

@@ -16,6 +16,7 @@ use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::Version;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
+use nodenomad_net::scheduler::WorkClass;
 use nodenomad_runs::LazyVersion;
 use tokio::sync::Semaphore;
 
@@ -104,11 +105,11 @@ struct KeyRead {
     projection: Projection,
 }
 
-struct PageRead {
+pub(crate) struct PageRead {
     range: KeyRange,
     options: ScanOptions,
     /// The rows collected from the memtables.
-    rows: Vec<(Key, Option<Version>)>,
+    pub(crate) rows: Vec<(Key, Option<Version>)>,
     /// The first memtable key that was not collected.
     beyond: Option<Key>,
 }
@@ -193,6 +194,25 @@ impl Store {
                 Ok(page_of_key(&range.start, self.finish(started, permits).await?, options))
             }
             false => self.finish(self.start_page(range, options)?, permits).await,
+        }
+    }
+
+    /// Like [`Store::range_async`], within the node's share of CPU time for maintenance.
+    ///
+    /// # Errors
+    /// Those of [`Store::get`].
+    pub async fn range_in_background(
+        &self,
+        range: &KeyRange,
+        options: &ScanOptions,
+    ) -> Result<ScanPage, StoreError> {
+        let lane = self.lane(WorkClass::Maintenance);
+        // A step can have low priority, so it must not hold the view lock, for which writes wait.
+        match lane.metered(async { self.start_page(range, options) }).await? {
+            Started::Done(page) => Ok(page),
+            Started::Pending(read, runs) => {
+                lane.step(move || read.read(&runs)).await.map_err(|error| self.late_read_error(error))
+            }
         }
     }
 
@@ -283,10 +303,12 @@ impl Store {
             }
             output => output,
         };
-        // The files of a store that was closed in the meantime may have been removed.
-        output.map_err(|error| {
-            self.shared.check_usable().err().unwrap_or_else(|| self.shared.classify_error(error))
-        })
+        output.map_err(|error| self.late_read_error(error))
+    }
+
+    /// The files of a store that was closed during a read may have been removed, which is not damage.
+    fn late_read_error(&self, error: EngineError) -> StoreError {
+        self.shared.check_usable().err().unwrap_or_else(|| self.shared.classify_error(error))
     }
 }
 
@@ -315,15 +337,12 @@ fn page_of_key(key: &Key, found: Option<Version>, options: &ScanOptions) -> Scan
 }
 
 /// Collects the memtable rows that a page may need.
-fn gather(view: &ReadView, range: KeyRange, options: &ScanOptions) -> PageRead {
-    let max_keys = options
-        .limit
-        .max(knob(Knob::ScanMemtableKeys, MEMORY_KEYS_MIN))
-        .min(knob(Knob::ScanKeys, SCAN_KEYS_MAX));
-    let tables = view.memory.tables().map(|table| table.range(&range));
+pub(crate) fn gather(view: &ReadView, range: KeyRange, options: &ScanOptions) -> PageRead {
+    let tables = view.memory.tables().filter(|table| table.may_be_visible_at(options.at));
+    let tables = tables.map(|table| table.range(&range));
     let (rows, beyond) = match options.reverse {
-        false => gather_from(tables.map(Iterator::peekable).collect(), max_keys, options),
-        true => gather_from(tables.map(|rows| rows.rev().peekable()).collect(), max_keys, options),
+        false => gather_from(tables.map(Iterator::peekable).collect(), options),
+        true => gather_from(tables.map(|rows| rows.rev().peekable()).collect(), options),
     };
     PageRead { range, options: *options, rows, beyond }
 }
@@ -332,18 +351,22 @@ fn gather(view: &ReadView, range: KeyRange, options: &ScanOptions) -> PageRead {
 /// read timestamp if that version is in memory, and the first key that was not collected.
 fn gather_from<'a>(
     mut tables: Vec<Peekable<impl Iterator<Item = (&'a Key, &'a VersionChain)>>>,
-    max_keys: usize,
     options: &ScanOptions,
 ) -> (Vec<(Key, Option<Version>)>, Option<Key>) {
-    let mut rows = Vec::new();
+    let min_keys = knob(Knob::ScanMemtableKeys, MEMORY_KEYS_MIN);
+    let max_keys = options.limit.max(min_keys).min(knob(Knob::ScanKeys, SCAN_KEYS_MAX));
+    let (mut rows, mut bytes) = (Vec::new(), 0);
     loop {
         let keys = tables.iter_mut().filter_map(|table| table.peek().map(|row| row.0));
         let next = if options.reverse { keys.max() } else { keys.min() };
-        let Some(key) = next.filter(|_| rows.len() < max_keys) else { return (rows, next.cloned()) };
+        let is_full = rows.len() >= max_keys || (rows.len() >= min_keys && bytes > options.max_bytes);
+        let Some(key) = next.filter(|_| !is_full) else { return (rows, next.cloned()) };
         let in_memory = tables.iter_mut().filter_map(|table| table.next_if(|row| row.0 == key));
         // Advance every table past the key.
-        let versions = in_memory.fold(None, |found, row| found.or_else(|| row.1.version_at(options.at)));
-        rows.push((key.clone(), versions.cloned()));
+        let visible = in_memory.fold(None, |found, row| found.or_else(|| row.1.version_at(options.at)));
+        let value = visible.and_then(|version| version.live_at(options.live_at));
+        bytes += value.map_or(0, |value| key.as_bytes().len() + value.len());
+        rows.push((key.clone(), visible.cloned()));
     }
 }
 

@@ -10,6 +10,7 @@ use super::*;
 use crate::lsm::snapshot::RunSnapshot;
 use crate::memory::memtable::Memtable;
 use crate::memory::memtable_stack::MemtableStack;
+use crate::query::read::gather;
 
 fn user_keys() -> KeyRange {
     KeyRange::new(Key::FIRST_USER, None)
@@ -83,6 +84,24 @@ async fn page_with_a_high_limit_examines_that_many_memtable_keys() {
 
     let page = store.range(&user_keys(), &ScanOptions::newest(100, usize::MAX)).unwrap();
     assert_eq!(page, ScanPage { rows: Vec::new(), next: Some(key(numbered(100))) });
+}
+
+#[tokio::test]
+async fn page_collects_only_the_memtable_rows_that_it_can_return() {
+    let store = open(&RamDisk::default(), "s");
+    let mut log = Log::new();
+    let before = log.write(vec![put("a", "v", 0)]);
+    flushed(&log, &store).await;
+    log.write((0..300).map(|n| put(numbered(n), "v", 0)).collect());
+    log.replay(&store);
+
+    let max_bytes = 100 * (key(numbered(0)).as_bytes().len() + "v".len());
+    let (range, newest) = (KeyRange::new(key(numbered(0)), None), ScanOptions::newest(usize::MAX, max_bytes));
+    let page = store.range(&range, &newest).unwrap();
+    assert_eq!((page.rows.len(), page.next), (100, Some(key(numbered(100)))));
+    assert_eq!(gather(&store.shared.view.read(), range.clone(), &newest).rows.len(), 101);
+    let old = ScanOptions { at: Some(before), limit: 10, ..newest };
+    assert_eq!(store.range(&range, &old).unwrap(), ScanPage::default(), "a newer memtable is skipped");
 }
 
 #[tokio::test]

@@ -77,7 +77,7 @@ impl RenewingTransport {
             return;
         }
         *failed =
-            match timeout(EARLY_RENEWAL_TIMEOUT, self.renew(at)).await.unwrap_or(Err(RenewalError::Late)) {
+            match timeout(EARLY_RENEWAL_TIMEOUT, self.extend(at)).await.unwrap_or(Err(RenewalError::Late)) {
                 Ok(()) => None,
                 Err(error) => {
                     tracing::debug!(%at, %error, "cannot renew the client certificate");
@@ -86,8 +86,23 @@ impl RenewingTransport {
             };
     }
 
+    /// Renews the certificate, unless the new one would expire as early. A certificate that was issued for a limited time
+    /// thus keeps its age, from which `doctor` sees that it is about to expire.
+    async fn extend(&self, at: &Address) -> Result<(), RenewalError> {
+        let current = self.identity();
+        let renewed = renewal::renew(&self.0.quic, self.0.exec, at, &current).await?;
+        let is_longer = Validity::of(&renewed.cert_der)?.until_ms > self.validity().until_ms;
+        if !is_longer && renewed.ca_der == current.ca_der {
+            return Err(RenewalError::Refused("the certificate was issued for a limited time".to_owned()));
+        }
+        self.install_renewed(renewed)
+    }
+
     async fn renew(&self, at: &Address) -> Result<(), RenewalError> {
-        let identity = renewal::renew(&self.0.quic, self.0.exec, at, &self.identity()).await?;
+        self.install_renewed(renewal::renew(&self.0.quic, self.0.exec, at, &self.identity()).await?)
+    }
+
+    fn install_renewed(&self, identity: Identity) -> Result<(), RenewalError> {
         let _installing = self.0.installing.lock();
         // The key may have been replaced during the renewal.
         if identity.key_der == self.identity().key_der {

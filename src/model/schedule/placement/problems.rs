@@ -16,6 +16,7 @@ use crate::metadata::class::{Placement, PrefixClass, Tier};
 use crate::metadata::config::Settings;
 use crate::metadata::label;
 use crate::metadata::map::{Node, Shard, ShardMap};
+use crate::wording::counted;
 
 const MIB: u64 = 1 << 20;
 
@@ -219,8 +220,8 @@ fn too_little_space(selection: &Selection<'_>, nodes: &[&Node]) -> Option<Findin
     (!selection.has_space(nodes, percent)).then(|| Finding {
         missing_nodes: 1,
         predicate: format!(
-            "needs space for {} replicas of {} MiB{growth}, which its nodes ({}) do not have",
-            selection.copies,
+            "needs space for {} of {} MiB{growth}, which its nodes ({}) do not have",
+            counted(selection.copies, "replica", "replicas"),
             selection.footprint.bytes.div_ceil(MIB),
             format_nodes(&Vec::from_iter(ids))
         ),

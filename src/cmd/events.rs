@@ -6,11 +6,11 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use nodenomad_admin::{events, members::MEMBER_TIMEOUT};
 use nodenomad_client::Client;
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::reports::timeline::{KINDS, PAGE_EVENTS_MAX};
 use nodenomad_model::wire::TimelineEvent;
-use nodenomad_net::transport::quic::now_ms;
 use nodenomad_net::wire::EventQuery;
 use nodenomad_view::activity::{describe, one_line};
 use serde_json::{Value, json};
@@ -74,7 +74,7 @@ pub struct Events {
 impl Events {
     pub async fn run(self, global: &Global) -> CommandResult {
         // The cluster's own time would need a quorum.
-        let at_ms = |time: TimeArg| time.at(Timestamp::from_ms(now_ms())).ms();
+        let at_ms = |time: TimeArg| time.at(Timestamp::from_ms(SystemWallClock.now_ms())).ms();
         let mut query = EventQuery {
             from_ms: at_ms(self.since),
             before_ms: self.until.map(|until| at_ms(until) + 1),
@@ -114,7 +114,7 @@ impl Events {
 async fn follow(ui: &Ui, client: &Client, mut query: EventQuery) -> CommandResult {
     let (mut printed, mut warnings) = (BTreeMap::new(), Vec::new());
     loop {
-        let started_ms = now_ms();
+        let started_ms = SystemWallClock.now_ms();
         match events::list(client, query.clone(), MEMBER_TIMEOUT).await {
             Ok(outcome) => {
                 let earlier = std::mem::replace(&mut warnings, outcome.warnings.clone());

@@ -10,11 +10,11 @@ use nodenomad_backup::location::Location;
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::{BackupState, ManifestRef, Repository};
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::quic::now_ms;
 
 use crate::backup::failures::{OrBackupFailure, no_backups};
 use crate::input::path_arg::path_parser;
@@ -196,7 +196,7 @@ pub fn address_for_nodes(address: &str) -> Result<String, Failure> {
 impl BackupSelector {
     /// Converts `--at` to an absolute timestamp, so that a relative time does not move as the clock advances.
     fn resolve_time(&self) -> Option<Timestamp> {
-        self.at.map(|when| when.at(Timestamp::from_ms(now_ms())))
+        self.at.map(|when| when.at(Timestamp::from_ms(SystemWallClock.now_ms())))
     }
 
     /// Selects the backup and the log segments up to the requested time, for a restore of the keys that start with

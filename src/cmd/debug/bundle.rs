@@ -11,10 +11,10 @@ use flate2::write::GzEncoder;
 use nodenomad_admin::members::{MEMBER_TIMEOUT, because};
 use nodenomad_admin::{events, findings::Inspector};
 use nodenomad_client::private_file;
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::reports::timeline::PAGE_EVENTS_MAX;
 use nodenomad_model::wire::TimelineEvent;
-use nodenomad_net::transport::quic::now_ms;
 use nodenomad_net::wire::{EventQuery, history_request::Query};
 use nodenomad_view::observation::{self, LeaderWait};
 use nodenomad_view::settings;
@@ -49,7 +49,7 @@ pub struct Bundle {
 
 impl Bundle {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (ui, client, now_ms) = (global.ui(), &session::connect(global).await?, now_ms());
+        let (ui, client, now_ms) = (global.ui(), &session::connect(global).await?, SystemWallClock.now_ms());
         let model = observation::model(client, LeaderWait::Brief).await;
         let mut model = model.or_fail(|| "cannot read the state of the cluster".to_owned())?;
         Inspector::default().inspect(client, &mut model, |_| false).await;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use nodenomad_client::{Change, ChangeKind, Client, Error};
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
-use nodenomad_net::transport::quic::now_ms;
 use nodenomad_view::escape::{self, AsText, JsonKey, JsonRow};
 use nodenomad_view::watch::{HISTORY_LIMITS, missing_history};
 use serde::Serialize;
@@ -77,7 +77,7 @@ impl Watch {
         let what = || "cannot watch".to_owned();
         let from = TimeArg::resolve(self.from, &client).await?;
         // The local clock only avoids the request in the usual case.
-        if let Some(from) = from.filter(|from| from.ms() > now_ms())
+        if let Some(from) = from.filter(|from| from.ms() > SystemWallClock.now_ms())
             && from > cluster_time(&client).await?
         {
             return Err(Failure::usage(format!("{} is in the future", format::datetime(from.ms())))

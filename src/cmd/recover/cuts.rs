@@ -6,9 +6,9 @@ use nodenomad_admin::cuts::{self, Cut};
 use nodenomad_machine::disk::real::is_in_use;
 use nodenomad_machine::member::Member;
 use nodenomad_machine::storage;
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_model::data::key::Key;
 use nodenomad_model::wording::counted;
-use nodenomad_net::transport::quic::now_ms;
 use nodenomad_node::liveness::incarnation::{accept_rollback, is_log_outdated};
 
 use super::{BoundView, SurvivorDirs};
@@ -44,7 +44,7 @@ pub(super) async fn accept_snapshots(global: &Global, nodes: &SurvivorDirs) -> C
         return Ok(Exit::No);
     }
     for (dir, disk) in nodes.dirs.iter().zip(disks) {
-        accept_rollback(&*disk, now_ms()).map_err(|error| {
+        accept_rollback(&*disk, SystemWallClock.now_ms()).map_err(|error| {
             Failure::new(Exit::Unknown, format!("cannot write to {}", dir.display()))
                 .caused_by(&error)
                 .hint("correct the cause, and repeat the command before you start a node")

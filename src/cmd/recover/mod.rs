@@ -9,10 +9,10 @@ use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
 use nodenomad_backup::recovery::{RangeCondition, RecoveredRange, RecoveryPlan};
 use nodenomad_machine::storage;
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_model::data::key::Key;
 use nodenomad_model::jobs::history_cut::quoted;
 use nodenomad_model::wording::counted;
-use nodenomad_net::transport::quic::now_ms;
 use nodenomad_node::liveness::incarnation::is_log_outdated;
 use nodenomad_node::upkeep::salvage::{OfflineNode, SalvageError};
 use serde::Serialize;
@@ -323,7 +323,8 @@ async fn apply(
     let encrypted = std::future::ready(Ok(encrypted.map(|dir| dir.display().to_string())));
     let repository = location_args.open_or_create(plain, encrypted).await?;
     let mut progress = Progress::start(&ui, "saving", Unit::Keys, None);
-    let written = remains.write(&repository, now_ms(), |rows| progress.set_position(rows)).await;
+    let written =
+        remains.write(&repository, SystemWallClock.now_ms(), |rows| progress.set_position(rows)).await;
     progress.finish();
     let record = written.or_backup_failure(|| format!("cannot write to {}", location_args.place))?;
     let shown = crate::backup::report::BackupDetails::new(&repository, &record);

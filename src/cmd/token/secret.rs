@@ -12,9 +12,9 @@ use crate::input::path_arg::path_parser;
 use crate::input::secret_file;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
+use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::identity::cluster_secret::ClusterSecret;
-use nodenomad_net::transport::quic::now_ms;
 
 /// How long a new secret file authorizes its nodes to found a cluster, in milliseconds.
 const FOUNDING_WINDOW_MS: u64 = 24 * 3600 * 1000;
@@ -51,7 +51,8 @@ impl Secret {
             ui.note("copy this secret to the secret file of every node within a day; no restart is needed");
         }
         // The secret of an existing cluster must not authorize a second one.
-        let found_until = (!self.rotate).then(|| secret_file::format_deadline(now_ms() + FOUNDING_WINDOW_MS));
+        let found_until = (!self.rotate)
+            .then(|| secret_file::format_deadline(SystemWallClock.now_ms() + FOUNDING_WINDOW_MS));
         let file = secret_file::format(&secret, found_until.as_deref());
         ui.show(&NewSecret { secret, found_until }, || file.clone(), || file.clone())?;
         Ok(Exit::Done)

@@ -30,7 +30,7 @@ fn assert_takes_effect(limit: Duration, has_effect: impl Fn() -> bool) {
 }
 
 /// Runs `nomad` with this context file and these space-separated arguments.
-fn run_as(context: &Path, line: &str) -> CommandOutput {
+pub fn run_as(context: &Path, line: &str) -> CommandOutput {
     let output = Command::new(NOMAD).arg("-c").arg(context).args(line.split(' ')).output().unwrap();
     let (code, err) = (
         output.status.code().expect("the command was not killed by a signal"),

@@ -1,5 +1,7 @@
 //! Follows the hints that need real files, keys or sockets. `tests/cluster/findings.rs` follows all others.
 
+mod doctor;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -15,8 +17,12 @@ use crate::support::{Cluster, program, skip};
 
 /// Returns the hint of the finding with this text, if `command`, which is `status` or `doctor`, lists one.
 fn find(cluster: &Cluster, command: &str, text: &str) -> Option<String> {
-    let output = run(cluster, &format!("{command} -o json"));
-    let json: Value = serde_json::from_slice(&output.out).ok()?;
+    hint_in(&run(cluster, &format!("{command} -o json")).out, text)
+}
+
+/// Like [`find`], in the JSON output of the command.
+fn hint_in(output: &[u8], text: &str) -> Option<String> {
+    let json: Value = serde_json::from_slice(output).ok()?;
     let findings = json.get("findings").unwrap_or(&json).as_array()?;
     let finding = findings.iter().find(|it| it["text"].as_str().unwrap().contains(text))?;
     Some(finding["try"].as_str().unwrap().to_owned())

@@ -99,7 +99,11 @@ class Scenario:
                 match = step["match"].encode("latin-1")
                 self._proxies.lose(Loss(step["what"], match, step["count"], step.get("after_bytes", 0)))
             case "heal":
-                return {"lost": self._proxies.heal()}
+                lost, multiplexed = self._proxies.heal()
+                return {"lost": lost, "multiplexed": multiplexed}
+            case "is_multiplexed":
+                before = self._proxies.multiplexed_calls
+                return self._call(step["request"]) | {"multiplexed": self._proxies.multiplexed_calls > before}
             case "cut":
                 self._proxies.cut()
             case "kill":

@@ -10,11 +10,12 @@ import { type Context, usesTls } from "./context.js";
 import { ClosedError, NomadError } from "./errors.js";
 import { type Failure, Interruption, NodeFailure, TransportFailure } from "./failure.js";
 import { Error as ErrorReport } from "./generated/nomad/v1/error.js";
-import { LeaderHint, type MultiplexRequest, type MultiplexResponse } from "./generated/nomad/v1/kv.js";
+import { LeaderHint } from "./generated/nomad/v1/kv.js";
 import type { Liveness, Ping } from "./liveness.js";
-import { Multiplexer, SHARED_CALL_MAX_BYTES } from "./multiplex.js";
+import { encodeShared, isShared, Multiplexer, SHARED_CALL_MAX_BYTES } from "./multiplex.js";
 import type { ClientOptions } from "./options.js";
-import { isSingleKey, type Method, type Request, type Response, RPCS } from "./rpc.js";
+import { findTransport } from "./raw-stream.js";
+import { type Method, type Request, type Response, RPCS } from "./rpc.js";
 
 export type { Request, Response };
 
@@ -26,7 +27,7 @@ export interface Limits {
   liveness?: Liveness | undefined;
   /** Replaces the token of the current context. */
   token?: string | undefined;
-  /** Marks the first attempt of a call, which can share an RPC with other calls. */
+  /** Marks the first attempt of a call, which can share a stream with other calls. */
   isFirst?: boolean | undefined;
   /** Asks the node for leader hints, and receives them. */
   onHint?: ((hint: LeaderHint) => void) | undefined;
@@ -55,75 +56,37 @@ export interface Connection {
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 /** A younger channel is not replaced, so that a slow handshake can finish. */
 const CHANNEL_MIN_AGE_MS = 5000;
-/** How long calls go alone after a proxy has refused `Multiplex`. */
-const REFUSAL_PAUSE_MS = 60_000;
 
 export class GrpcConnection implements Connection {
   readonly #address: string;
   readonly #gzip: boolean;
+  readonly #discovery: boolean;
   readonly #multiplexer: Multiplexer | undefined;
   /** The calls in progress, each with whether it is a stream. */
   readonly #calls = new Map<grpc.Call, boolean>();
   readonly #channels = new Map<Encoding, Channel>();
   #context: Context;
-  #sharesFrom = 0;
   #closed: { reason: ClosedError | undefined } | undefined;
 
-  constructor(address: string, context: Context, { gzip = true, multiplexing = true }: ClientOptions = {}) {
+  constructor(address: string, context: Context, options: ClientOptions = {}) {
     this.#address = address;
     this.#context = context;
-    this.#gzip = gzip;
-    if (multiplexing) this.#multiplexer = new Multiplexer(address, this.#sendGroup.bind(this));
+    this.#gzip = options.gzip ?? true;
+    this.#discovery = options.discovery ?? true;
+    if (options.multiplexing ?? true) this.#multiplexer = new Multiplexer(address);
   }
 
   async unary<M extends Method>(method: M, request: Request<M>, limits: Limits): Promise<Response<M>> {
-    const attempt = { ...limits, deadline: Date.now() + limits.timeoutMs };
+    const attempt = { deadline: Date.now() + limits.timeoutMs, ...limits };
     const encoded = encode(method, request);
     if (method === "gateways") return this.#call(this.#channel("identity", limits), encoded, attempt);
-    const alone = (): Promise<Response<M>> => this.#sendAlone(encoded, attempt);
-    const canShare = limits.isFirst && encoded.bytes.length <= SHARED_CALL_MAX_BYTES && this.#sharedChannel;
-    return canShare && this.#multiplexer && isSingleKey(method)
-      ? this.#multiplexer.call(method, request, attempt, alone)
-      : alone();
-  }
-
-  /** The connected channel that can carry `Multiplex`. */
-  get #sharedChannel(): Channel | undefined {
-    const channel = this.#channels.get("identity");
-    return channel?.ready && performance.now() >= this.#sharesFrom ? channel : undefined;
-  }
-
-  async #sendGroup(
-    request: MultiplexRequest,
-    attempt: Attempt,
-    onResponse: (response: MultiplexResponse) => void,
-  ): Promise<boolean> {
-    const channel = this.#sharedChannel;
-    if (!channel) return false;
-    const { path, bytes, decode } = encode("multiplex", request);
-    const options = { deadline: attempt.deadline };
-    const call = channel.client.makeServerStreamRequest(
-      path,
-      identity,
-      decode,
-      bytes,
-      this.#metadata(attempt),
-      options,
-    );
-    const untrack = this.#track(call, undefined);
-    // Unlike an iterator, the events deliver the results that arrive just before an error. The stream ends either way.
-    let error = undefined as grpc.ServiceError | undefined;
-    call.on("data", onResponse).on("error", (cause: grpc.ServiceError) => (error = cause));
-    await new Promise((resolve) => call.on("end", resolve));
-    untrack();
-    if (!error) return true;
-    if (error.code === grpc.status.UNIMPLEMENTED) this.#sharesFrom = performance.now() + REFUSAL_PAUSE_MS;
-    throw this.#classify(error, undefined);
-  }
-
-  async #sendAlone<M extends Method>(encoded: Encoded<M>, attempt: Attempt): Promise<Response<M>> {
+    const { isFirst, token = this.#context.token } = limits;
+    const fits = encoded.bytes.length <= SHARED_CALL_MAX_BYTES;
+    const canShare = isFirst && fits && token === this.#context.token && isShared(method);
+    const response = canShare && (await this.#multiplexer?.call(method, encoded.bytes, attempt));
+    if (response) return response as Response<M>;
     const encoding = this.#gzip && isWorthCompressing(encoded.bytes) ? "gzip" : "identity";
-    return this.#call(await this.#connect(encoding, attempt), encoded, attempt);
+    return this.#call(await this.#connect(encoding, attempt), encoded, attempt, canShare);
   }
 
   async *stream<M extends Method>(
@@ -136,7 +99,7 @@ export class GrpcConnection implements Connection {
     const deadline = Date.now() + limits.timeoutMs;
     const client = this.#client(await this.#connect("identity", { ...limits, deadline }), limits);
     // A gRPC deadline would limit the whole stream, so a timer limits each wait instead.
-    const call = client.makeServerStreamRequest(path, identity, decode, bytes, this.#metadata(limits));
+    const call = client.makeServerStreamRequest(path, identity, decode, bytes, this.#metadata(limits.token));
     const untrack = this.#track(call, limits.signal, true);
     // Cancelling emits an error, possibly after the iteration has ended.
     call.on("error", () => undefined);
@@ -180,6 +143,7 @@ export class GrpcConnection implements Connection {
 
   setContext(context: Context): void {
     const hasSameTrust = context.gatewayCa === this.#context.gatewayCa && usesTls(context) === usesTls(this.#context);
+    if (context.token !== this.#context.token) this.#multiplexer?.retire();
     this.#context = context;
     this.#closeChannels(() => !hasSameTrust);
   }
@@ -187,12 +151,14 @@ export class GrpcConnection implements Connection {
   close(reason?: ClosedError): void {
     this.#closed = { reason };
     for (const [call, isStream] of this.#calls) if (reason || isStream) call.cancel();
+    if (reason) this.#multiplexer?.close(reason);
     this.#closeChannels(() => true);
   }
 
   #closeChannels(isOutdated: (channel: Channel) => boolean): void {
     for (const [encoding, channel] of this.#channels) {
       if (!isOutdated(channel)) continue;
+      if (encoding === "identity") this.#multiplexer?.retire();
       channel.client.close();
       this.#channels.delete(encoding);
     }
@@ -211,10 +177,18 @@ export class GrpcConnection implements Connection {
     }
   }
 
-  async #call<M extends Method>(channel: Channel, encoded: Encoded<M>, attempt: Attempt): Promise<Response<M>> {
+  /** A call that `canShare` a stream opens one for later calls. */
+  async #call<M extends Method>(
+    channel: Channel,
+    encoded: Encoded<M>,
+    attempt: Attempt,
+    canShare = false,
+  ): Promise<Response<M>> {
     const { path, bytes, decode } = encoded;
     const { deadline, signal, liveness, onHint } = attempt;
     const client = this.#client(channel, attempt);
+    const metadata = this.#metadata(attempt.token, onHint !== undefined);
+    const endSearch = canShare ? this.#openSharedStream(channel, metadata) : undefined;
     let untrack = (): void => undefined;
     let unmonitor: (() => void) | undefined;
     try {
@@ -224,7 +198,7 @@ export class GrpcConnection implements Connection {
           identity,
           decode,
           bytes,
-          this.#metadata(attempt),
+          metadata,
           { deadline },
           (error, response) => {
             if (error === null && response !== undefined) resolve(response);
@@ -241,7 +215,17 @@ export class GrpcConnection implements Connection {
     } finally {
       untrack();
       unmonitor?.();
+      endSearch?.();
     }
+  }
+
+  /** If a stream is due, opens it on the connection of the call with `metadata`. Call the result after that call. */
+  #openSharedStream(channel: Channel, metadata: grpc.Metadata): (() => void) | undefined {
+    if (!this.#multiplexer?.claimOpening()) return undefined;
+    return findTransport(metadata, (transport) => {
+      if (this.#channels.get("identity") !== channel) return;
+      this.#multiplexer?.open(transport, this.#metadata(this.#context.token, this.#discovery));
+    });
   }
 
   #channel(encoding: Encoding, limits: Partial<Limits>): Channel {
@@ -264,10 +248,10 @@ export class GrpcConnection implements Connection {
     if (this.#closed) throw this.#closed.reason ?? new TransportFailure(`${this.#address} left the cluster`, false);
   }
 
-  #metadata({ token = this.#context.token, onHint }: Limits): grpc.Metadata {
+  #metadata(token = this.#context.token, wantsHints = false): grpc.Metadata {
     const metadata = new grpc.Metadata();
     if (token !== undefined) metadata.set("authorization", `Bearer ${token}`);
-    if (onHint) metadata.set("nomad-leader-hints", "1");
+    if (wantsHints) metadata.set("nomad-leader-hints", "1");
     return metadata;
   }
 
@@ -297,7 +281,7 @@ export class GrpcConnection implements Connection {
 /** Encodes outside gRPC, which would report an invalid request like a failure of the connection. */
 function encode<M extends Method>(method: M, request: Request<M>) {
   const rpc = RPCS[method] as unknown as grpc.MethodDefinition<Request<M>, Response<M>>;
-  const bytes = rpc.requestSerialize(request);
+  const bytes = isShared(method) ? encodeShared(method, request) : rpc.requestSerialize(request);
   if (bytes.length > MESSAGE_MAX_BYTES) {
     throw new NomadError(`the request has ${bytes.length} bytes, and the maximum is ${MESSAGE_MAX_BYTES}`);
   }

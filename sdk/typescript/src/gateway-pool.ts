@@ -110,15 +110,9 @@ export class GatewayPool {
       const { breaker, liveness } = gateway;
       if (breaker.open ? breaker.needsProbe(now) : liveness.silent) void this.#probe(gateway);
     }
-    const healthy = this.#gateways.filter(isHealthy);
-    const usable = healthy.length > 0 ? healthy : this.#gateways;
-    if (usable.every((gateway) => tried.has(gateway))) tried.clear();
-    const untried = usable.filter((gateway) => !tried.has(gateway));
-    const serving = untried.filter((gateway) => gateway.avoidedUntil <= now);
-    const candidates = serving.length > 0 ? serving : untried;
-    const preferred = healthy.find((it) => it.address === leader && !it.breaker.failing && it.avoidedUntil <= now);
-    const gateway = preferred ?? candidates[this.#turn++ % candidates.length];
-    if (gateway === undefined) throw new Error("the pool always has the context's gateways");
+    const preferred = leader === undefined ? undefined : this.#gateways.find(({ address }) => address === leader);
+    const isFit = preferred && isHealthy(preferred) && !preferred.breaker.failing && preferred.avoidedUntil <= now;
+    const gateway = isFit ? preferred : this.#rotate(tried, now);
     tried.add(gateway);
     if (this.#env.settings.discovery && now - this.#refreshedAt >= REFRESH_MS) {
       this.#refreshedAt = now;
@@ -164,6 +158,18 @@ export class GatewayPool {
   close(): void {
     this.#closing.abort();
     for (const gateway of this.#gateways) gateway.connection.close(new ClosedError());
+  }
+
+  #rotate(tried: Set<Gateway>, now: number): Gateway {
+    const healthy = this.#gateways.filter(isHealthy);
+    const usable = healthy.length > 0 ? healthy : this.#gateways;
+    if (usable.every((gateway) => tried.has(gateway))) tried.clear();
+    const untried = usable.filter((gateway) => !tried.has(gateway));
+    const serving = untried.filter((gateway) => gateway.avoidedUntil <= now);
+    const candidates = serving.length > 0 ? serving : untried;
+    const gateway = candidates[this.#turn++ % candidates.length];
+    if (gateway === undefined) throw new Error("the pool always has the context's gateways");
+    return gateway;
   }
 
   /** The context's gateways always stay, because they may be load balancers. */

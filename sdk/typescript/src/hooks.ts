@@ -14,7 +14,7 @@ export interface CallEvent {
   error?: unknown;
 }
 
-/** One request to one gateway has ended. Calls that have shared an RPC each report their own attempt. */
+/** One request to one gateway has ended. Calls that have shared a stream each report their own attempt. */
 export interface AttemptEvent {
   method: Method;
   /** The gateway's address, as `HOST:PORT`. */

@@ -1,149 +1,264 @@
-// Request batching: concurrent single-key calls to one gateway share a `Multiplex` RPC.
+// Multiplexing: the calls to one gateway share a lasting `Multiplex` stream, which costs much less than an RPC for each.
 //
-// A few calls go alone and at once. While they are in flight, further calls form a group, which leaves at the next
-// response, or when it is full. The group then holds back later calls until its own first response. If no response
-// comes, as from a stalled shard, the group leaves after `HOLD_LIMIT_MS`, and the unanswered calls no longer count.
-//
-// A group carries only first attempts, so each call keeps its own retry loop, write ID, deadline and hooks. A group
-// accepts no call once it is being sent, so a read never gets a result from before its start. multiplex.test.ts guards
-// these rules.
+// No call waits for a stream. It goes unary while the stream is opening, refused or full, and when the stream ends before
+// the node has executed it. A stream carries only first attempts, so each call keeps its own retry loop, write ID,
+// deadline and hooks. Only the timers of pending calls keep the process alive. multiplex.test.ts guards these rules.
+
+import { BinaryWriter } from "@bufbuild/protobuf/wire";
+import type { Metadata } from "@grpc/grpc-js";
 
 import type { Attempt } from "./connection.js";
+import { ATTEMPT_MAX_MS } from "./deadline.js";
 import { Interruption, NodeFailure, TransportFailure } from "./failure.js";
-import type { MultiplexRequest, MultiplexResponse, SingleResult } from "./generated/nomad/v1/kv.js";
-import type { SingleKeyMethod } from "./rpc.js";
+import * as wire from "./generated/nomad/v1/kv.js";
+import { PREFIX_BYTES, RawStream, type StreamListener, type Transport } from "./raw-stream.js";
+import type { Method } from "./rpc.js";
 
-export const ALONE_MAX = 4;
-const HOLD_LIMIT_MS = 2;
 /** Together with the next limit, this keeps a request below the node's limit of 1 MiB. */
-export const GROUP_MAX_CALLS = 128;
+export const REQUEST_MAX_CALLS = 128;
 export const SHARED_CALL_MAX_BYTES = 7 * 1024;
+/** A node stops reading at 1,024 calls, so those of a stalled shard would block all others. */
+export const UNANSWERED_MAX = 512;
+/** A node of release 0.5.0, or a buffering proxy, sends no headers until the requests have ended. */
+export const HEADERS_TIMEOUT_MS = 2000;
+export const REFUSAL_PAUSE_MS = 60_000;
+/** The minimum time between two attempts to open a stream. */
+export const OPEN_INTERVAL_MS = 100;
 
-/** Resolves to false if the node has executed nothing because `Multiplex` is not available. */
-export type SendGroup = (
-  request: MultiplexRequest,
-  attempt: Attempt,
-  onResponse: (response: MultiplexResponse) => void,
-) => Promise<boolean>;
+/** The field of each kind of call in `SingleCall`, and its message type. */
+const KINDS = {
+  get: { field: 1, type: wire.GetRequest },
+  put: { field: 2, type: wire.PutRequest },
+  delete: { field: 3, type: wire.DeleteRequest },
+  incr: { field: 4, type: wire.IncrRequest },
+  txn: { field: 6, type: wire.TxnRequest },
+  snapshot: { field: 7, type: wire.SnapshotRequest },
+};
+const TIMEOUT_FIELD = 5;
+/** Three tags, two lengths and a timeout. */
+const CALL_OVERHEAD_MAX_BYTES = 12;
+
+export type SharedMethod = keyof typeof KINDS;
+
+export function isShared(method: Method): method is SharedMethod {
+  return method in KINDS;
+}
+
+/** Allocating the buffer of a writer costs more than encoding a small request. */
+let spareWriter: BinaryWriter | undefined;
+
+export function encodeShared(method: SharedMethod, request: unknown): Buffer {
+  const writer = spareWriter ?? new BinaryWriter();
+  // A writer is not reused after an exception, or once it has grown large.
+  spareWriter = undefined;
+  const bytes = (KINDS[method].type as wire.MessageFns<unknown>).encode(request, writer).finish();
+  if (bytes.length <= SHARED_CALL_MAX_BYTES) spareWriter = writer;
+  return Buffer.from(bytes);
+}
 
 interface SharedCall {
-  readonly method: SingleKeyMethod;
-  readonly request: unknown;
+  readonly method: SharedMethod;
+  readonly request: Buffer;
   readonly attempt: Attempt;
-  /** Without a response, the call goes alone. */
-  readonly resolve: (response?: object) => void;
-  readonly reject: (error: unknown) => void;
-  /** Starts the call's own time limit and its liveness tracking. */
-  readonly onSent: () => void;
+  /** The position in the stream, once the call has been sent. */
+  index: number | undefined;
+  /** Ends the call with a response or an error. With neither, it goes unary. */
+  readonly settle: (response?: object, error?: Error) => void;
 }
 
-interface Group {
-  readonly token: string | undefined;
-  readonly calls: SharedCall[];
-  readonly timer: NodeJS.Timeout;
-}
-
+/** Decides when the stream of one gateway is opened and replaced. */
 export class Multiplexer {
   readonly #address: string;
-  readonly #send: SendGroup;
-  /** Counts the calls that hold back others. Each group replaces the counter when it leaves. */
-  #inFlight = { calls: 0 };
-  #filling: Group | undefined;
+  /** Includes the replaced streams that have not ended yet. */
+  readonly #streams = new Set<CallStream>();
+  #current: CallStream | undefined;
+  #opensFrom = 0;
 
-  constructor(address: string, send: SendGroup) {
+  constructor(address: string) {
     this.#address = address;
-    this.#send = send;
   }
 
-  async call<T>(method: SingleKeyMethod, request: unknown, attempt: Attempt, alone: () => Promise<T>): Promise<T> {
-    const counter = this.#inFlight;
-    if (!this.#filling && counter.calls < ALONE_MAX) {
-      counter.calls += 1;
-      return alone().finally(() => this.#release(counter, 1));
-    }
-    this.#filling ??= { token: attempt.token, calls: [], timer: setTimeout(() => this.#flush(), HOLD_LIMIT_MS) };
-    if (this.#filling.token !== attempt.token) return alone();
-    return ((await this.#join(this.#filling, method, request, attempt)) as T | undefined) ?? alone();
+  /** Returns or resolves to `undefined` if the call must go unary. The node has then not executed it. */
+  call(method: SharedMethod, request: Buffer, attempt: Attempt): Promise<object | undefined> | undefined {
+    if (this.#current?.isUsable === false) this.retire();
+    return this.#current?.call(method, request, attempt);
   }
 
-  /** A call that gives up never cancels the group, because other calls depend on it. */
-  async #join(group: Group, method: SingleKeyMethod, request: unknown, attempt: Attempt): Promise<object | undefined> {
-    const { signal, liveness, deadline } = attempt;
-    let timer: NodeJS.Timeout | undefined;
-    let unmonitor: (() => void) | undefined;
-    let abort = (): void => undefined;
+  /** Whether the caller should now find a transport for `open`. */
+  claimOpening(): boolean {
+    if (this.#current || performance.now() < this.#opensFrom) return false;
+    this.#opensFrom = performance.now() + OPEN_INTERVAL_MS;
+    return true;
+  }
+
+  open(transport: Transport, metadata: Metadata): void {
+    if (this.#current) return;
+    metadata.set("nomad-timeout-ms", String(ATTEMPT_MAX_MS));
     try {
-      return await new Promise((resolve, reject) => {
-        const timeOut = (what: string): void => reject(new TransportFailure(`${this.#address} ${what}`, true, true));
-        const onSent = (): void => {
-          timer = setTimeout(timeOut, Math.max(0, deadline - Date.now()), "did not answer in time");
-          unmonitor = liveness?.track(() => timeOut("did not answer a liveness probe"));
-        };
-        // A call that was not sent finds its aborted signal when it tries to go alone.
-        abort = () => (timer ? reject(new Interruption(signal?.reason)) : resolve(undefined));
-        signal?.addEventListener("abort", abort);
-        if (group.calls.push({ method, request, attempt, resolve, reject, onSent }) === GROUP_MAX_CALLS) this.#flush();
+      const stream = new CallStream(this.#address, transport, metadata, (isRefused) => {
+        this.#streams.delete(stream);
+        if (this.#current === stream) this.#current = undefined;
+        if (isRefused) this.#opensFrom = performance.now() + REFUSAL_PAUSE_MS;
       });
-    } finally {
-      clearTimeout(timer);
-      unmonitor?.();
-      signal?.removeEventListener("abort", abort);
+      this.#streams.add((this.#current = stream));
+    } catch {
+      // The connection has just ended, and a later call finds the next one.
     }
   }
 
-  #release(counter: { calls: number }, calls: number): void {
-    counter.calls -= calls;
-    if (counter === this.#inFlight) this.#flush();
+  /** Makes later calls use another stream. The calls that were sent continue. */
+  retire(): void {
+    this.#current?.halfClose();
+    this.#current = undefined;
   }
 
-  #flush(): void {
-    const group = this.#filling;
-    if (!group) return;
-    clearTimeout(group.timer);
-    this.#filling = undefined;
-    const calls = group.calls.filter(({ attempt }) => !attempt.signal?.aborted);
-    this.#inFlight = { calls: calls.length > 1 ? ALONE_MAX : 0 };
-    if (calls.length > 1) void this.#run(calls, group.token, this.#inFlight);
-    else calls[0]?.resolve();
-  }
-
-  async #run(calls: SharedCall[], token: string | undefined, counter: { calls: number }): Promise<void> {
-    let holds = true;
-    const release = (): void => {
-      if (!holds) return;
-      holds = false;
-      this.#release(counter, ALONE_MAX);
-    };
-    const now = Date.now();
-    const deadline = Math.max(...calls.map(({ attempt }) => attempt.deadline));
-    const onHint = calls.find(({ attempt }) => attempt.onHint)?.attempt.onHint;
-    const request = {
-      calls: calls.map((call) => ({
-        [call.method]: call.request,
-        timeoutMs: nodeTimeoutMs(call.attempt.deadline - now),
-      })),
-    };
-    try {
-      for (const call of calls) call.onSent();
-      const sent = await this.#send(request, { timeoutMs: deadline - now, deadline, token, onHint }, (response) => {
-        for (const hint of response.leaders) onHint?.(hint);
-        for (const result of response.results) deliver(calls[result.index], result);
-        release();
-      });
-      if (sent) throw new TransportFailure(`the response of ${this.#address} has no result for this call`, true);
-      for (const call of calls) call.resolve();
-    } catch (error) {
-      for (const call of calls) call.reject(error);
-    } finally {
-      release();
-    }
+  /** Ends all streams, and interrupts the calls that were sent. */
+  close(reason: Error): void {
+    for (const stream of this.#streams) stream.end(new Interruption(reason));
   }
 }
 
-function deliver(call: SharedCall | undefined, result: SingleResult): void {
-  // eslint-disable-next-line @typescript-eslint/no-unsafe-enum-assignment -- the field holds a gRPC status code
-  if (result.error) call?.reject(new NodeFailure(result.status, result.error));
-  else if (call && result[call.method]) call.resolve(result[call.method]);
+class CallStream implements StreamListener {
+  readonly #address: string;
+  readonly #stream: RawStream;
+  readonly #onEnded: (isRefused: boolean) => void;
+  /** The calls whose callers still wait. */
+  readonly #unsent = new Set<SharedCall>();
+  readonly #sent = new Map<number, SharedCall>();
+  /** Includes abandoned calls, which still occupy the node or a buffer. */
+  #unanswered = 0;
+  #nextIndex = 0;
+  #isOpen = false;
+  /** Limits the wait for the headers, and that for the end of a half-closed stream. */
+  #timer: NodeJS.Timeout;
+  #onHint: Attempt["onHint"];
+
+  constructor(address: string, transport: Transport, metadata: Metadata, onEnded: (isRefused: boolean) => void) {
+    this.#address = address;
+    this.#onEnded = onEnded;
+    this.#stream = new RawStream(transport, wire.KvService.multiplex.path, metadata, this);
+    this.#timer = setTimeout(() => this.end(undefined, true), HEADERS_TIMEOUT_MS).unref();
+  }
+
+  get isUsable(): boolean {
+    return this.#stream.isUsable;
+  }
+
+  call(method: SharedMethod, request: Buffer, attempt: Attempt): Promise<object | undefined> | undefined {
+    const { signal, liveness, timeoutMs, onHint } = attempt;
+    if (!this.#isOpen || this.#unanswered + this.#unsent.size >= UNANSWERED_MAX || signal?.aborted) return undefined;
+    this.#onHint ??= onHint;
+    return new Promise((resolve, reject) => {
+      const settle = (response?: object, error?: Error): void => {
+        clearTimeout(timer);
+        unmonitor?.();
+        signal?.removeEventListener("abort", abort);
+        if (call.index === undefined) this.#unsent.delete(call);
+        else this.#sent.delete(call.index);
+        if (error) reject(error);
+        else resolve(response);
+      };
+      const call: SharedCall = { method, request, attempt, index: undefined, settle };
+      const timeOut = (what: string): void =>
+        settle(undefined, new TransportFailure(`${this.#address} ${what}`, call.index !== undefined, true));
+      // A call that was not sent finds its aborted signal when it tries to go unary.
+      const abort = (): void =>
+        settle(undefined, call.index === undefined ? undefined : new Interruption(signal?.reason));
+      const timer = setTimeout(timeOut, timeoutMs, "did not answer in time");
+      const unmonitor = liveness?.track(() => timeOut("did not answer a liveness probe"));
+      signal?.addEventListener("abort", abort);
+      if (this.#unsent.add(call).size === REQUEST_MAX_CALLS) this.#flush();
+      else if (this.#unsent.size > 1) return;
+      // A lone call saves an iteration of the event loop. Concurrent calls also collect those of other I/O callbacks.
+      else if (this.#sent.size === 0) process.nextTick(this.#flush);
+      else setImmediate(this.#flush);
+    });
+  }
+
+  halfClose(): void {
+    if (!this.#isOpen) {
+      this.end();
+      return;
+    }
+    for (const call of this.#unsent) call.settle();
+    this.#stream.halfClose();
+    clearTimeout(this.#timer);
+    // A frozen node would never end the stream, and so keep its connection open.
+    this.#timer = setTimeout(() => this.onEnd("the stream did not end", false), ATTEMPT_MAX_MS).unref();
+  }
+
+  /** The calls that were sent fail with `error`. Without one, they go unary like the others. */
+  end(error?: Error, isRefused = false): void {
+    clearTimeout(this.#timer);
+    this.#stream.cancel();
+    this.#onEnded(isRefused);
+    for (const call of this.#sent.values()) call.settle(undefined, error);
+    for (const call of this.#unsent) call.settle();
+  }
+
+  onHeaders(): void {
+    clearTimeout(this.#timer);
+    this.#isOpen = true;
+  }
+
+  onMessage(message: Buffer): void {
+    const { results, leaders, last } = wire.MultiplexResponse.decode(message);
+    for (const hint of leaders) this.#onHint?.(hint);
+    this.#unanswered -= results.length;
+    for (const result of results) {
+      const call = this.#sent.get(result.index);
+      if (!call) continue;
+      const response = result[call.method];
+      if (response) call.settle(response);
+      // eslint-disable-next-line @typescript-eslint/no-unsafe-enum-assignment -- the field holds a gRPC status code
+      else if (result.error) call.settle(undefined, new NodeFailure(result.status, result.error));
+      else call.settle(undefined, new TransportFailure(`${this.#address} returned a result of another kind`, true));
+    }
+    if (!last) return;
+    for (const call of this.#sent.values()) call.settle();
+    this.halfClose();
+  }
+
+  onEnd(reason: string, isRefused: boolean): void {
+    this.end(new TransportFailure(`no answer from ${this.#address}: ${reason}`, true), isRefused);
+  }
+
+  readonly #flush = (): void => {
+    if (!this.isUsable) for (const call of this.#unsent) call.settle();
+    if (this.#unsent.size === 0) return;
+    const calls = [...this.#unsent];
+    this.#unsent.clear();
+    for (const call of calls) this.#sent.set((call.index = this.#nextIndex++), call);
+    this.#unanswered += calls.length;
+    this.#stream.write(encodeRequest(calls));
+  };
+}
+
+/** Frames a `MultiplexRequest`. The generated code would encode the request of each call a second time. */
+function encodeRequest(calls: SharedCall[]): Buffer {
+  const maxBytes = calls.reduce((sum, { request }) => sum + request.length + CALL_OVERHEAD_MAX_BYTES, PREFIX_BYTES);
+  const frame = Buffer.allocUnsafe(maxBytes);
+  const now = Date.now();
+  let end = PREFIX_BYTES;
+  const writeField = (field: number, wireType: 0 | 2, varint: number): void => {
+    frame[end++] = (field << 3) | wireType;
+    for (; varint > 0x7f; varint >>>= 7) frame[end++] = varint | 0x80;
+    frame[end++] = varint;
+  };
+  for (const { method, request, attempt } of calls) {
+    const timeoutMs = nodeTimeoutMs(attempt.deadline - now);
+    writeField(1, 2, fieldBytes(timeoutMs) + fieldBytes(request.length) + request.length);
+    writeField(TIMEOUT_FIELD, 0, timeoutMs);
+    writeField(KINDS[method].field, 2, request.length);
+    frame.set(request, end);
+    end += request.length;
+  }
+  return frame.subarray(0, end);
+}
+
+/** The size of a tag and a varint. */
+function fieldBytes(varint: number): number {
+  return 1 + Math.ceil((32 - Math.clz32(varint | 1)) / 7);
 }
 
 /** Leaves the node time to report why a call has not finished. A node does the same with a gRPC deadline. */

@@ -34,7 +34,7 @@ export interface ClientOptions extends Timeouts {
   breakerCooldownMs?: number | undefined;
   /** Whether to compress large requests to nodes that support it. The default is true. */
   gzip?: boolean | undefined;
-  /** Whether concurrent single-key calls can share an RPC. The default is true. */
+  /** Whether small calls share one lasting stream per gateway. The default is true. */
   multiplexing?: boolean | undefined;
   hooks?: Hooks | readonly Hooks[] | undefined;
 }

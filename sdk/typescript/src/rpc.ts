@@ -12,8 +12,6 @@ export type Method = keyof typeof RPCS;
 export type Request<M extends Method> = Parameters<(typeof RPCS)[M]["requestSerialize"]>[0];
 export type Response<M extends Method> = ReturnType<(typeof RPCS)[M]["responseDeserialize"]>;
 
-export type SingleKeyMethod = "get" | "put" | "delete" | "incr";
-
-export function isSingleKey(method: Method): method is SingleKeyMethod {
+export function isSingleKey(method: Method): boolean {
   return method === "get" || method === "put" || method === "delete" || method === "incr";
 }

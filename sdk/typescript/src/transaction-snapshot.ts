@@ -4,7 +4,7 @@
 import { toKeyRange } from "./data.js";
 import type { Deadline } from "./deadline.js";
 import { ConflictError, UnavailableError } from "./errors.js";
-import { SnapshotRequest, type SnapshotResponse } from "./generated/nomad/v1/kv.js";
+import { type GetResponse, SnapshotRequest, SnapshotResponse } from "./generated/nomad/v1/kv.js";
 import { type Bounds, mapKey } from "./keys.js";
 import type { Retrier } from "./retry.js";
 import type { Turn } from "./turn.js";
@@ -21,6 +21,12 @@ const NAMED_AT_ONCE_MAX = 16;
 /** One read. `limit` is the number of rows, negative for a reverse scan. By default, it reads all rows. */
 interface Reading extends Bounds {
   limit?: number;
+}
+
+/** A timestamp that is fresh for some reads, and the result of a get if the snapshot request has included it. */
+export interface Coverage {
+  at: bigint;
+  got?: GetResponse | undefined;
 }
 
 const nameOf = ({ start, end, limit = 0 }: Reading): string =>
@@ -56,9 +62,12 @@ export class TransactionSnapshot {
   }
 
   async begin(): Promise<void> {
-    if (this.#restarts >= RESTARTS_MAX) return this.#request({});
+    if (this.#restarts >= RESTARTS_MAX || (this.#turn.mustAsk && this.#turn.usesTimestamp)) {
+      await this.#request({});
+      return;
+    }
     // The first read knows which key to queue for.
-    if (this.#turn.mustAsk) return this.#turn.usesTimestamp ? this.#request({}) : undefined;
+    if (this.#turn.mustAsk) return;
     const hints = this.#retrier.snapshotHints;
     const { remainingMs, stepMs: attemptTimeoutMs, signal, affinity } = this.#deadline;
     if (remainingMs <= 0) throw new UnavailableError("the timeout passed before the transaction could begin");
@@ -76,7 +85,10 @@ export class TransactionSnapshot {
       await this.#request({}, eager);
     } catch (error) {
       // Other failures, such as a rate limit, get the whole timeout.
-      if (!(error instanceof UnavailableError)) return this.#request({});
+      if (!(error instanceof UnavailableError)) {
+        await this.#request({});
+        return;
+      }
       hints.isDegraded = true;
       this.#deadline.affinity = {};
     }
@@ -88,38 +100,40 @@ export class TransactionSnapshot {
     if (this.at === 0n || this.#partial) throw this.#restart(RESTARTS_MAX);
   }
 
-  /** Returns a timestamp that is fresh for these keys. Concurrent calls take turns. */
-  cover(reads: Reading[]): Promise<bigint> {
-    const covered = this.#queue.then(() => this.#cover(reads));
+  /** Makes the snapshot fresh for these reads. A request for that also reads the key `get`. Concurrent calls take turns. */
+  cover(reads: Reading[], get?: Buffer): Promise<Coverage> {
+    const covered = this.#queue.then(() => this.#cover(reads, get));
     this.#queue = covered.catch(() => undefined);
     return covered;
   }
 
-  async #cover(reads: Reading[]): Promise<bigint> {
+  async #cover(reads: Reading[], get: Buffer | undefined): Promise<Coverage> {
     if (this.mustRestart) throw this.#restart(0);
     if (!this.#hasRead && reads[0]) this.#recordFirstRead(reads[0]);
     const extend = this.at;
-    if (extend !== 0n && !this.#partial) return extend;
+    if (extend !== 0n && !this.#partial) return { at: extend };
     const added = reads.filter((read) => !this.#named.has(nameOf(read)));
-    if (extend === 0n) await this.#request({ reading: [...reads, ...this.#named.values()].map(toKeyRange) });
-    else if (added.length > 0) this.#adopt(await this.#extend(added));
+    let response: SnapshotResponse | undefined;
+    if (extend === 0n)
+      response = await this.#request({ reading: [...reads, ...this.#named.values()].map(toKeyRange), get });
+    else if (added.length > 0) response = this.#adopt(await this.#extend(added, get));
     for (const read of added) this.#named.set(nameOf(read), read);
     if (extend !== 0n && !this.#partial) throw this.#restart(1);
-    return this.at;
+    return { at: this.at, got: response?.got };
   }
 
   /** Makes a partial snapshot fresh for further reads. The response is not partial if that is impossible. */
-  async #extend(added: Reading[]): Promise<Pick<SnapshotResponse, "at" | "partial">> {
+  async #extend(added: Reading[], get: Buffer | undefined): Promise<SnapshotResponse> {
     const send = (earlier: Reading[]) => {
       const limits = [...added, ...earlier].map(({ limit = 0 }) => BigInt(limit));
-      const fields = { extend: this.at, reading: added.map(toKeyRange), earlier: earlier.map(toKeyRange), limits };
+      const fields = { extend: this.at, reading: added.map(toKeyRange), earlier: earlier.map(toKeyRange), limits, get };
       return this.#retrier.read("snapshot", SnapshotRequest.create(fields), this.#deadline);
     };
     if (this.#named.size > NAMED_AT_ONCE_MAX) {
       const response = await send([]);
       if (response.at === this.at) return response;
     }
-    return this.#named.size > NAMED_MAX ? { at: 0n, partial: false } : send([...this.#named.values()]);
+    return this.#named.size > NAMED_MAX ? SnapshotResponse.create() : send([...this.#named.values()]);
   }
 
   #recordFirstRead(bounds: Bounds): void {
@@ -130,15 +144,17 @@ export class TransactionSnapshot {
     this.#hasRead = true;
   }
 
-  async #request(fields: Partial<SnapshotRequest>, deadline = this.#deadline): Promise<void> {
-    this.#adopt(await this.#turn.snapshot(fields, deadline));
+  async #request(fields: Partial<SnapshotRequest>, deadline = this.#deadline): Promise<SnapshotResponse> {
+    return this.#adopt(await this.#turn.snapshot(fields, deadline));
   }
 
-  #adopt({ at, partial }: Pick<SnapshotResponse, "at" | "partial">): void {
+  #adopt(response: SnapshotResponse): SnapshotResponse {
+    const { at, partial } = response;
     if (at !== 0n) this.#retrier.pool.observe(at);
     if (at !== 0n && !partial) this.#retrier.snapshotHints.isDegraded = false;
     this.at = at;
     this.#partial = partial;
+    return response;
   }
 
   #restart(count: number): ConflictError {

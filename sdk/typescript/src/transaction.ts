@@ -22,7 +22,7 @@ import { type CallOptions, checkOptions } from "./options.js";
 import { checkProperties } from "./properties.js";
 import { scan, type ScanOptions, toLimit } from "./range.js";
 import type { Retrier } from "./retry.js";
-import { TransactionSnapshot } from "./transaction-snapshot.js";
+import { type Coverage, TransactionSnapshot } from "./transaction-snapshot.js";
 import { Turn } from "./turn.js";
 import { additionIn, applyWrite, WriteBuffer } from "./write-buffer.js";
 
@@ -139,8 +139,9 @@ class Run implements Transaction {
     const key = toBuffer(bytes);
     const own = this.#writes.get(key);
     if (own && !additionIn(own)) return applyWrite(own, undefined);
-    const request = wire.GetRequest.create({ key, at: await this.#cover([key]) });
-    return applyWrite(own, (await this.#retrier.read("get", request, this.#deadline)).row?.value);
+    const { at, got } = await this.#cover([key], key);
+    const { row } = got ?? (await this.#retrier.read("get", wire.GetRequest.create({ key, at }), this.#deadline));
+    return applyWrite(own, row?.value);
   }
 
   async getMany(names: Iterable<Bytes>): Promise<(Buffer | undefined)[]> {
@@ -149,7 +150,7 @@ class Run implements Transaction {
     const keys = all.filter(({ own }) => !own || additionIn(own)).map(({ key }) => key);
     const stored = new Map<string, Buffer>();
     if (keys.length > 0) {
-      const request = wire.GetManyRequest.create({ keys, at: await this.#cover(keys) });
+      const request = wire.GetManyRequest.create({ keys, at: (await this.#cover(keys)).at });
       for (const { row } of (await this.#retrier.read("getMany", request, this.#deadline)).results) {
         if (row?.collection) throw new NomadError("the key holds a collection", { code: "collection", key: row.key });
         if (row) stored.set(mapKey(row.key), row.value);
@@ -159,9 +160,9 @@ class Run implements Transaction {
   }
 
   /** Adds keys to the read set, and returns the timestamp at which to read them. */
-  #cover(keys: Buffer[]): Promise<bigint> {
+  #cover(keys: Buffer[], get?: Buffer): Promise<Coverage> {
     for (const key of keys) this.#readKeys.set(mapKey(key), key);
-    return this.#snapshot.cover(keys.map(boundsOfKey));
+    return this.#snapshot.cover(keys.map(boundsOfKey), get);
   }
 
   async *range(range: KeyRange, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
@@ -175,7 +176,9 @@ class Run implements Transaction {
     const own = await Promise.all(written.map(async ({ key }) => ({ key, value: await this.get(key) })));
     // Each own deletion can hide one stored row.
     const limit = remaining + written.filter((write) => write.delete).length;
-    const at = await this.#snapshot.cover([{ ...bounds, limit: limit === Infinity ? 0 : reverse ? -limit : limit }]);
+    const { at } = await this.#snapshot.cover([
+      { ...bounds, limit: limit === Infinity ? 0 : reverse ? -limit : limit },
+    ]);
     const { remainingMs: timeoutMs, stepMs: attemptTimeoutMs, signal, affinity } = this.#deadline;
     if (timeoutMs <= 0) throw new UnavailableError("the timeout passed before the range could be read");
     const stored = scan(this.#retrier, bounds, { at, reverse, limit, timeoutMs, attemptTimeoutMs, signal }, affinity);

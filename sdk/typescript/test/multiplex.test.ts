@@ -1,202 +1,334 @@
-// Shared RPCs and leader hints, against servers in this process.
+// The shared stream and leader hints, against servers in this process.
 
 import assert from "node:assert/strict";
-import { EventEmitter, once } from "node:events";
+import { execFile } from "node:child_process";
+import { EventEmitter, getEventListeners, once } from "node:events";
 import { test, type TestContext } from "node:test";
+import { promisify } from "node:util";
 
 import * as grpc from "@grpc/grpc-js";
 
-import { GrpcConnection } from "../src/connection.js";
+import { GrpcConnection, type Limits } from "../src/connection.js";
 import { type Error as ErrorReport, Outcome } from "../src/generated/nomad/v1/error.js";
 import * as wire from "../src/generated/nomad/v1/kv.js";
 import * as nomad from "../src/index.js";
 import { HINTS_MAX, Leaders } from "../src/leaders.js";
-import { ALONE_MAX, GROUP_MAX_CALLS, SHARED_CALL_MAX_BYTES } from "../src/multiplex.js";
-import { type Handlers, mockNode } from "./mock-node.js";
+import { Liveness } from "../src/liveness.js";
+import {
+  HEADERS_TIMEOUT_MS,
+  OPEN_INTERVAL_MS,
+  REFUSAL_PAUSE_MS,
+  REQUEST_MAX_CALLS,
+  SHARED_CALL_MAX_BYTES,
+  UNANSWERED_MAX,
+} from "../src/multiplex.js";
+import { type Handlers, mockNode, refusal } from "./mock-node.js";
 
-type Group = grpc.ServerWritableStream<wire.MultiplexRequest, wire.MultiplexResponse>;
+type Stream = grpc.ServerDuplexStream<wire.MultiplexRequest, wire.MultiplexResponse>;
 
-/** A node that never answers the key `stalled`, and whose groups the test answers. */
-async function sharing(t: TestContext, options: nomad.ClientOptions = {}) {
-  const alone: wire.PutRequest[] = [];
-  const groups: Group[] = [];
+/** A node that answers unary calls with the timestamp 1, and whose streams the test answers. */
+async function streamingNode(t: TestContext, onStream = (stream: Stream) => stream.sendMetadata(new grpc.Metadata())) {
+  const unary: wire.PutRequest[] = [];
+  const streams: Stream[] = [];
+  const requests: wire.SingleCall[][] = [];
   const events = new EventEmitter();
-  const handlers: Handlers = {
+  const { address, server } = await mockNode(t, {
+    get: (_call, respond) => respond(null, wire.GetResponse.create()),
     put: ({ request }, respond) => {
-      if (request.key.toString() === "stalled") return;
-      alone.push(request);
+      unary.push(request);
       respond(null, wire.PutResponse.create({ done: true, ts: 1n }));
     },
-    multiplex: (group) => events.emit("group", groups.push(group)),
-  };
-  const { address } = await mockNode(t, handlers);
-  const client = await nomad.Client.connect({ gateways: [address], token: "secret" }, options);
-  t.after(() => client.close());
-  /** Makes the next calls form a group. */
-  const stall = (): void => {
-    for (let i = 0; i < ALONE_MAX; i++) client.put("stalled", "").catch(() => undefined);
-  };
-  const nextGroup = async (): Promise<Group> => {
+    multiplex: (stream) => {
+      streams.push(stream);
+      stream.on("data", ({ calls }: wire.MultiplexRequest) => events.emit("request", requests.push(calls)));
+      onStream(stream);
+    },
+  });
+  const nextRequest = async (): Promise<wire.SingleCall[]> => {
     for (;;) {
-      const group = groups.shift();
-      if (group) return group;
-      await once(events, "group");
+      const calls = requests.shift();
+      if (calls) return calls;
+      await once(events, "request");
     }
   };
-  stall();
-  return { address, client, alone, groups, stall, nextGroup };
+  let now = Math.ceil(performance.now());
+  t.mock.method(performance, "now", () => now);
+  /** Moves the clock that limits how often a stream is opened. */
+  const advance = (ms: number): number => (now += ms);
+  return { address, server, unary, streams, nextRequest, advance };
+}
+
+async function connect(t: TestContext, address: string, options: nomad.ClientOptions = {}) {
+  const client = await nomad.Client.connect({ gateways: [address], token: "secret" }, options);
+  t.after(() => client.close());
+  /** Makes a call that could use a stream. The later round trips let both sides see what it has caused. */
+  const offer = async (): Promise<void> => {
+    await client.get("k");
+    for (let i = 0; i < 2; i++) await client.put("large", Buffer.alloc(SHARED_CALL_MAX_BYTES));
+  };
+  return { client, offer };
+}
+
+/** A client with an open stream. */
+async function sharing(t: TestContext, options: nomad.ClientOptions = {}) {
+  const node = await streamingNode(t);
+  const { client, offer } = await connect(t, node.address, options);
+  await offer();
+  node.unary.length = 0;
+  const [stream] = node.streams;
+  assert.ok(stream);
+  return { ...node, client, offer, stream };
 }
 
 const written = (index: number) => ({ index, put: { done: true, ts: 2n } });
 const failed = (index: number, status: grpc.status, error: Partial<ErrorReport>) => ({ index, status, error });
 
-function answer(group: Group, ...results: wire.DeepPartial<wire.SingleResult>[]): void {
-  group.write(wire.MultiplexResponse.create({ results }));
+function answer(stream: Stream | undefined, ...results: wire.DeepPartial<wire.SingleResult>[]): void {
+  stream?.write(wire.MultiplexResponse.create({ results }));
 }
 
-test("each shared call has its own result and hooks, and a stalled one holds back no other", async (t) => {
+test("the calls of one turn share a request, and each has its own result and hooks", async (t) => {
   const attempts: string[] = [];
   const hooks: nomad.Hooks = { onAttempt: ({ method, code }) => attempts.push(`${method} ${code ?? "ok"}`) };
-  const { client, alone, nextGroup } = await sharing(t, { hooks });
-  client.put("slow", "").catch(() => undefined);
+  const { client, stream, nextRequest } = await sharing(t, { hooks });
+  assert.deepEqual(
+    ["authorization", "nomad-timeout-ms", "nomad-leader-hints", "grpc-timeout"].map((name) =>
+      stream.metadata.get(name),
+    ),
+    [["Bearer secret"], ["60000"], ["1"], []],
+  );
+  attempts.length = 0;
+  client.put("stalled", "").catch(() => undefined);
   const calls = Promise.all([
     client.incr("n", 1),
+    client.get("k"),
+    client.snapshot(),
+    client.txn({}),
     assert.rejects(client.delete("k"), nomad.AccessError),
     assert.rejects(client.put("k", ""), nomad.UnknownOutcomeError),
   ]);
+  const kinds = (await nextRequest()).map((call) => Object.entries(call).find(([, request]) => request)?.[0]);
+  assert.deepEqual(kinds, ["put", "incr", "get", "snapshot", "txn", "delete", "put"]);
+  // This response spans many HTTP/2 frames.
+  const value = Buffer.alloc(200_000, "value");
+  answer(stream, { index: 3, snapshot: { at: 3n } }, { index: 2, get: { row: { value } } });
+  answer(stream, { index: 1, incr: { value: 5n } }, { index: 4, txn: { ts: 4n } });
   answer(
-    await nextGroup(),
-    { index: 1, incr: { value: 5n, ts: 2n } },
-    failed(2, grpc.status.PERMISSION_DENIED, { code: "forbidden", outcome: Outcome.OUTCOME_NOTHING_CHANGED }),
-    failed(3, grpc.status.UNKNOWN, { code: "unknown_outcome", outcome: Outcome.OUTCOME_UNKNOWN }),
+    stream,
+    failed(5, grpc.status.PERMISSION_DENIED, { code: "forbidden", outcome: Outcome.OUTCOME_NOTHING_CHANGED }),
+    failed(6, grpc.status.UNKNOWN, { code: "unknown_outcome", outcome: Outcome.OUTCOME_UNKNOWN }),
   );
-  assert.equal((await calls)[0].value, 5n);
-  assert.deepEqual(attempts.sort(), ["delete forbidden", "gateways ok", "incr ok", "put unknown_outcome"]);
-  await Promise.all([client.put("a", ""), client.put("b", "")]);
-  assert.equal(alone.length, 2);
+  const [sum, row, at, txn] = await calls;
+  assert.deepEqual([sum.value, row?.value, at, txn.ts], [5n, value, 3n, 4n]);
+  assert.equal(attempts.sort().join(), "delete forbidden,get ok,incr ok,put unknown_outcome,snapshot ok,txn ok");
 });
 
-test("only the first response of a group lets further calls go alone", async (t) => {
-  const { client, alone, stall, nextGroup } = await sharing(t);
-  const first = client.put("a", "");
-  const second = client.put("b", "");
-  const group = await nextGroup();
-  answer(group, written(0));
-  await first;
-  stall();
-  answer(group, written(1));
-  await second;
-  const puts = Promise.all([client.put("c", ""), client.put("d", "")]);
-  void nextGroup().then((next) => answer(next, written(0), written(1)));
-  await puts;
-  assert.deepEqual(alone, []);
-});
-
-test("a broken group retries its unanswered writes with their IDs", async (t) => {
-  for (const code of [grpc.status.UNAVAILABLE, grpc.status.UNIMPLEMENTED, grpc.status.OK]) {
-    const { client, alone, nextGroup } = await sharing(t);
-    const puts = Promise.all([client.put("a", ""), client.put("b", "")]);
-    const group = await nextGroup();
-    answer(group, written(0), written(7));
-    if (code === grpc.status.OK) group.end();
-    else group.emit("error", { code });
-    await puts;
-    assert.deepEqual(
-      alone.map(({ id }) => id),
-      [{ ...group.request.calls[1]?.put?.id, retry: true }],
-    );
+test("requests of any size arrive intact, and their positions continue across requests", async (t) => {
+  const { client, stream, nextRequest } = await sharing(t);
+  const sizes = [...Array(140).keys(), SHARED_CALL_MAX_BYTES - 40];
+  for (const [index, size] of sizes.entries()) {
+    const value = Buffer.alloc(size, index);
+    const put = client.put("k", value, { timeoutMs: Infinity, attemptTimeoutMs: index % 2 ? 5000 : 60_000 });
+    const [call] = await nextRequest();
+    assert.deepEqual([call?.put?.value, (call?.timeoutMs ?? 0) > 5000], [value, index % 2 === 0]);
+    answer(stream, written(index));
+    assert.equal((await put).ts, 2n);
   }
 });
 
+for (const [end, inDoubt, finish] of [
+  ["`last`", false, (stream) => stream.write(wire.MultiplexResponse.create({ last: true }))],
+  [
+    "`last` and an error",
+    false,
+    (stream) => {
+      stream.write(wire.MultiplexResponse.create({ last: true }));
+      stream.emit("error", refusal(grpc.status.UNAUTHENTICATED, "unauthenticated"));
+    },
+  ],
+  ["an error", true, (stream) => stream.emit("error", refusal(grpc.status.UNAVAILABLE, "unavailable"))],
+  ["an end without `last`", true, (stream) => stream.end()],
+] satisfies [string, boolean, (stream: Stream) => unknown][]) {
+  test(`after ${end}, an unanswered write goes unary ${inDoubt ? "as a retry" : "in the same attempt"}`, async (t) => {
+    let attempts = 0;
+    const hooks: nomad.Hooks = { onCall: (event) => (attempts = event.attempts) };
+    const { client, stream, streams, unary, nextRequest, advance, offer } = await sharing(t, { hooks });
+    const puts = Promise.all([client.put("a", ""), client.put("b", "")]);
+    const [, unanswered] = await nextRequest();
+    answer(stream, written(0), written(7));
+    finish(stream);
+    await puts;
+    assert.deepEqual(
+      [unary.map(({ id }) => id), attempts],
+      [[{ ...unanswered?.put?.id, retry: inDoubt }], inDoubt ? 2 : 1],
+    );
+    advance(OPEN_INTERVAL_MS);
+    await offer();
+    assert.equal(streams.length, 2);
+  });
+}
+
+test("a lost connection leaves a sent write in doubt", async (t) => {
+  const { client, server, nextRequest, advance } = await sharing(t);
+  const put = client.put("k", "");
+  await nextRequest();
+  advance(60_000);
+  server.forceShutdown();
+  await assert.rejects(put, nomad.UnknownOutcomeError);
+});
+
 test("shared calls keep their deadlines and signals", async (t) => {
-  const { client, alone, nextGroup } = await sharing(t);
-  const early = new AbortController();
-  const late = new AbortController();
+  const { client, stream, unary, nextRequest } = await sharing(t);
+  const [early, late, unused] = [new AbortController(), new AbortController(), new AbortController()];
   const ends = Promise.all([
     assert.rejects(client.put("unsent", "", { signal: early.signal }), { name: "AbortError" }),
     assert.rejects(client.put("aborted", "", { signal: late.signal }), nomad.UnknownOutcomeError),
     assert.rejects(client.put("expired", "", { timeoutMs: 50 }), nomad.UnknownOutcomeError),
   ]);
-  const patient = client.put("patient", "");
+  const patient = client.put("patient", "", { signal: unused.signal });
   early.abort();
-  const group = await nextGroup();
   assert.deepEqual(
-    group.request.calls.map(({ timeoutMs }) => timeoutMs < 50),
+    (await nextRequest()).map(({ timeoutMs }) => timeoutMs < 50),
     [false, true, false],
   );
   late.abort();
   await ends;
-  answer(group, written(2));
-  assert.equal((await patient).ts, 2n);
-  assert.deepEqual(alone, []);
+  answer(stream, written(0), written(1), written(2));
+  assert.deepEqual([(await patient).ts, unary, getEventListeners(unused.signal, "abort")], [2n, [], []]);
 });
 
-test("a read never joins a group that was sent before it", async (t) => {
-  const { client, nextGroup } = await sharing(t);
-  const read = () => Promise.all([client.get("k"), client.get("k", { at: 9n })]);
-  const rounds = [[read(), await nextGroup()] as const, [read(), await nextGroup()] as const];
-  for (const [i, [rows, group]] of rounds.entries()) {
-    assert.deepEqual(
-      group.request.calls.map(({ get }) => get?.at),
-      [0n, 9n],
-    );
-    const ts = BigInt(i + 1);
-    answer(group, { index: 0, get: { row: { ts } } }, { index: 1, get: {} });
-    assert.deepEqual(
-      (await rows).map((row) => row?.ts),
-      [ts, undefined],
-    );
-  }
-});
-
-test("groups are bounded, a large call goes alone, and close ends all calls", async (t) => {
-  const { client, nextGroup } = await sharing(t);
-  const value = Buffer.alloc(SHARED_CALL_MAX_BYTES - 64);
-  const puts = Array.from({ length: GROUP_MAX_CALLS + 2 }, () =>
-    assert.rejects(client.put("k", value), nomad.UnknownOutcomeError),
+test("requests and unanswered calls are bounded, even if their callers have left", async (t) => {
+  const { client, stream, nextRequest, advance } = await sharing(t);
+  const controllers = Array.from({ length: UNANSWERED_MAX }, () => new AbortController());
+  const value = Buffer.alloc(SHARED_CALL_MAX_BYTES - 40);
+  const puts = controllers.map(({ signal }) =>
+    assert.rejects(client.put("k", value, { signal }), nomad.UnknownOutcomeError),
   );
-  await client.put("large", Buffer.alloc(SHARED_CALL_MAX_BYTES));
-  const requests = [(await nextGroup()).request, (await nextGroup()).request];
-  assert.deepEqual(new Set(requests.map(({ calls }) => calls.length)), new Set([GROUP_MAX_CALLS, 2]));
-  assert.ok(requests.every((request) => wire.MultiplexRequest.encode(request).finish().length < 1 << 20));
-  const queued = assert.rejects(client.put("queued", ""), nomad.ClosedError);
+  for (let sent = 0; sent < UNANSWERED_MAX; sent += REQUEST_MAX_CALLS) {
+    const calls = await nextRequest();
+    assert.equal(calls.length, REQUEST_MAX_CALLS);
+    assert.ok(wire.MultiplexRequest.encode({ calls }).finish().length < 1 << 20);
+  }
+  for (const controller of controllers.slice(1)) controller.abort();
+  advance(OPEN_INTERVAL_MS);
+  assert.equal((await client.put("k", "")).ts, 1n);
+  answer(stream, written(1), failed(0, grpc.status.UNKNOWN, { outcome: Outcome.OUTCOME_UNKNOWN }));
+  await Promise.all(puts);
+  const next = Promise.all([client.put("a", ""), client.put("b", ""), client.put("c", "")]);
+  await nextRequest();
+  answer(stream, written(UNANSWERED_MAX), written(UNANSWERED_MAX + 1));
+  assert.equal((await next).map(({ ts }) => ts).join(), "2,2,1");
+});
+
+test("closing the client ends its stream and its calls", async (t) => {
+  const { client, stream, nextRequest } = await sharing(t);
+  const sent = assert.rejects(client.put("sent", ""), nomad.UnknownOutcomeError);
+  await nextRequest();
+  const unsent = assert.rejects(client.put("unsent", ""), nomad.ClosedError);
   client.close();
-  await Promise.all([...puts, queued]);
+  await Promise.all([sent, unsent, once(stream, "cancelled")]);
 });
 
-test("a group has one token, and delivers hints", async (t) => {
-  const { address, nextGroup } = await sharing(t);
-  const connection = new GrpcConnection(address, { gateways: [] });
+/** A connection whose token is `ann`, with an open stream. */
+async function sharingConnection(t: TestContext) {
+  const node = await streamingNode(t);
+  const connection = new GrpcConnection(node.address, { gateways: [], token: "ann" });
   t.after(() => connection.close(new nomad.ClosedError()));
-  await connection.unary("gateways", {}, { timeoutMs: 30_000 });
-  const hints: wire.LeaderHint[] = [];
-  const put = (key: string, token: string) => {
-    const limits = { timeoutMs: 30_000, isFirst: true, token, onHint: (hint: wire.LeaderHint) => hints.push(hint) };
-    return connection.unary("put", wire.PutRequest.create({ key: Buffer.from(key) }), limits);
+  const limits = { timeoutMs: 30_000, isFirst: true };
+  const offer = async (): Promise<void> => {
+    for (const isFirst of [true, false, false])
+      await connection.unary("get", wire.GetRequest.create(), { ...limits, isFirst });
   };
-  for (let i = 0; i < ALONE_MAX; i++) put("stalled", "ann").catch(() => undefined);
-  const puts = Promise.all([put("a", "ann"), put("b", "bob"), put("c", "ann")]);
-  const group = await nextGroup();
-  assert.deepEqual(group.metadata.get("authorization"), ["Bearer ann"]);
-  group.write(wire.MultiplexResponse.create({ results: [written(0), written(1)], leaders: [{ node: "n2" }] }));
+  const put = async (own: Partial<Limits> = {}): Promise<bigint> =>
+    (await connection.unary("put", wire.PutRequest.create(), { ...limits, ...own })).ts;
+  await offer();
+  const [stream] = node.streams;
+  assert.ok(stream);
+  return { ...node, connection, stream, offer, put };
+}
+
+test("a new token gets a new stream, and a replaced stream finishes its calls", async (t) => {
+  const { connection, stream, streams, offer, put, nextRequest, advance } = await sharingConnection(t);
+  assert.equal(await put({ token: "bob" }), 1n);
+  const hints: string[] = [];
+  const first = put({ onHint: ({ node }) => hints.push(node) });
+  await nextRequest();
+  connection.setContext({ gateways: [], token: "bob" });
+  await once(stream, "end");
+  advance(OPEN_INTERVAL_MS);
+  await offer();
+  const second = put();
+  await nextRequest();
+  const [, next] = streams;
+  assert.ok(next);
+  // The gateway has left the cluster.
+  connection.close();
+  await once(next, "end");
+  stream.write(wire.MultiplexResponse.create({ results: [written(0)], leaders: [{ node: "n2" }] }));
+  answer(next, written(0));
   assert.deepEqual(
-    (await puts).map(({ ts }) => ts),
-    [2n, 1n, 2n],
+    [await first, await second, hints, next.metadata.get("authorization")],
+    [2n, 2n, ["n2"], ["Bearer bob"]],
   );
-  assert.equal(hints[0]?.node, "n2");
 });
 
-test("calls go alone if a proxy or an option rules out Multiplex", async (t) => {
-  for (const multiplexing of [true, false]) {
-    const { client, alone, groups, stall, nextGroup } = await sharing(t, { multiplexing });
-    const putTwice = () => Promise.all([client.put("a", ""), client.put("b", "")]);
-    const puts = putTwice();
-    if (multiplexing) (await nextGroup()).emit("error", { code: grpc.status.UNIMPLEMENTED });
-    await puts;
-    stall();
-    await putTwice();
-    assert.deepEqual([alone.map(({ id }) => id?.retry), groups], [[multiplexing, multiplexing, false, false], []]);
-  }
+test("a liveness probe can end a shared call", async (t) => {
+  const { put, nextRequest } = await sharingConnection(t);
+  const answers = (): Promise<boolean> => Promise.resolve(true);
+  const liveness = new Liveness(answers, answers);
+  const untrack = t.mock.fn();
+  const track = t.mock.method(liveness, "track", () => untrack);
+  const call = put({ liveness });
+  await nextRequest();
+  track.mock.calls[0]?.arguments[0]?.();
+  await assert.rejects(call, { name: "TransportFailure", sent: true, timedOut: true });
+  assert.equal(untrack.mock.callCount(), 1);
+});
+
+for (const [cause, pauseMs, onStream] of [
+  ["missing headers", REFUSAL_PAUSE_MS, () => undefined],
+  ["a refusal", REFUSAL_PAUSE_MS, (stream) => stream.emit("error", { code: grpc.status.UNIMPLEMENTED })],
+  ["a transport failure", OPEN_INTERVAL_MS, (stream) => stream.emit("error", { code: grpc.status.UNAVAILABLE })],
+] satisfies [string, number, (stream: Stream) => unknown][]) {
+  test(`after ${cause}, calls go unary for ${pauseMs} ms`, async (t) => {
+    t.mock.timers.enable({ apis: ["setTimeout"] });
+    const { address, streams, advance } = await streamingNode(t, onStream);
+    const { offer } = await connect(t, address);
+    for (let i = 0; i < 2; i++) await offer();
+    t.mock.timers.tick(HEADERS_TIMEOUT_MS);
+    advance(pauseMs - 1);
+    await offer();
+    assert.deepEqual(
+      streams.map(({ cancelled }) => cancelled),
+      [true],
+    );
+    advance(1);
+    await offer();
+    assert.equal(streams.length, 2);
+  });
+}
+
+test("options turn off the stream and its hints", async (t) => {
+  const { address, streams } = await streamingNode(t);
+  for (const options of [{ multiplexing: false }, { discovery: false }])
+    await (await connect(t, address, options)).offer();
+  assert.deepEqual(
+    streams.map(({ metadata }) => metadata.get("nomad-leader-hints")),
+    [[]],
+  );
+});
+
+test("a pending call keeps the process alive, and an idle stream does not", async (t) => {
+  const { address, streams, nextRequest } = await streamingNode(t);
+  const script = `
+    import { Client } from ${JSON.stringify(import.meta.resolve("../src/index.js"))};
+    const client = await Client.connect({ gateways: ["${address}"], token: "secret" });
+    while ((await client.put("k", "")).ts !== 2n);
+    process.stdout.write("shared");`;
+  const exited = promisify(execFile)(process.execPath, ["--input-type=module", "--eval", script], { timeout: 30_000 });
+  await Promise.race([nextRequest(), exited]);
+  answer(streams[0], written(0));
+  assert.equal((await exited).stdout, "shared");
 });
 
 const hint = (start: string, end: string, node: string) => ({ start: Buffer.from(start), end: Buffer.from(end), node });

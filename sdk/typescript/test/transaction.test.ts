@@ -88,6 +88,18 @@ test("a partial snapshot advances, or restarts with all its keys", async () => {
   assert.deepEqual(times, [7n, 8n, 9n, 9n, 9n]);
 });
 
+test("a get shares the request for its snapshot, unless the node returns no result for it", async () => {
+  const got = { row: { value: Buffer.from("v") } };
+  const replies = [noQuorum, { ...partial(7n), got }, { ...partial(8n), got: {} }, partial(9n), got];
+  const { client, sent } = new ScriptedCluster(replies);
+  const values = await client.transaction((tx) => Promise.all(["a", "b", "c"].map((key) => tx.get(key))));
+  assert.deepEqual(values.map(String), ["v", "undefined", "v"]);
+  assert.deepEqual(
+    sent.slice(1).map(({ method, request }) => `${method} ${request.get?.toString() ?? request.at}`),
+    ["snapshot a", "snapshot b", "snapshot c", "get 9"],
+  );
+});
+
 test("a closure does not run again after an unknown outcome", async () => {
   const { client } = new ScriptedCluster([{ at: 9n }, lost]);
   let runs = 0;

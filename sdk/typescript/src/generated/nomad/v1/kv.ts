@@ -3,7 +3,12 @@
 
 /* eslint-disable */
 import { BinaryReader, BinaryWriter } from "@bufbuild/protobuf/wire";
-import type { handleServerStreamingCall, handleUnaryCall, UntypedServiceImplementation } from "@grpc/grpc-js";
+import type {
+  handleBidiStreamingCall,
+  handleServerStreamingCall,
+  handleUnaryCall,
+  UntypedServiceImplementation,
+} from "@grpc/grpc-js";
 import { Error } from "./error.js";
 
 export const protobufPackage = "nomad.v1";
@@ -348,13 +353,18 @@ export interface BatchResult {
 }
 
 /**
- * Lets the concurrent calls of one client share the cost of a gRPC call. The node executes them concurrently and in no
- * order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
- * error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
+ * Lets the calls of one client share a lasting stream, which costs both sides much less than a gRPC call for each. The
+ * node executes them concurrently and in no order, each exactly as if it had arrived alone: with its own `WriteId`,
+ * permission check, rate limit, result and error. A write can therefore be retried alone or in any other stream.
  *
- * If the stream ends with a node's error, the node has executed none of the calls. That error is then the error of this
- * attempt of each call, and is never `conclusive`. If the stream breaks or is cancelled, the results that have arrived
- * are valid, and each other write is in doubt.
+ * The node sends the response headers at once. Release 0.5.0 instead waits for the end of the requests, and takes only
+ * one, so wait for the headers before using a stream. The node reads no further request while 1,024 calls are pending.
+ *
+ * The node can end a stream at any time. It does so after 10 s without a call, before it stops, and when the stream's
+ * credential is no longer valid. After the response with `last`, the calls without a result were not executed. If the
+ * stream ends without that response, the results that have arrived are valid, and each other write is in doubt.
+ *
+ * A client without a gRPC library can exchange the same messages in a chunked HTTP/1.1 request and its response.
  */
 export interface MultiplexRequest {
   /** 1 to 256 calls, in a request of at most 1 MiB. */
@@ -365,39 +375,39 @@ export interface SingleCall {
   get?: GetRequest | undefined;
   put?: PutRequest | undefined;
   delete?: DeleteRequest | undefined;
-  incr?:
-    | IncrRequest
+  incr?: IncrRequest | undefined;
+  txn?: TxnRequest | undefined;
+  snapshot?:
+    | SnapshotRequest
     | undefined;
   /**
-   * The time limit of this call, in milliseconds. The deadline of the `Multiplex` call applies if it is earlier, or if
-   * this is 0.
+   * The time limit of this call, in milliseconds. That of the stream applies if it is shorter, or if this is 0. A stream
+   * without a deadline gives each call 10 s, or the time in its metadata `nomad-timeout-ms`.
    */
   timeoutMs: number;
 }
 
-/**
- * The results that are ready. A result never waits for another call, so a slow shard delays only its own keys. A stream
- * that ends without an error has delivered exactly one result for each call.
- */
+/** The results that are ready. A result never waits for another call, so a slow shard delays only its own keys. */
 export interface MultiplexResponse {
-  /** At least one result. All but the last of them add up to less than 64 KiB. */
+  /** All but the last of them add up to less than 64 KiB. */
   results: SingleResult[];
-  /**
-   * The leaders of shards to which the node has forwarded calls, if the client has asked for hints. A stream has each
-   * hint at most once.
-   */
+  /** The leaders of shards to which the node has forwarded calls, if the client has asked for hints. */
   leaders: LeaderHint[];
+  /** The node has ended the stream, and will never execute the calls that have no result. */
+  last: boolean;
 }
 
 export interface SingleResult {
-  /** The position of the call in `MultiplexRequest.calls`, from 0. */
+  /** The position of the call among all calls of the stream, from 0. */
   index: number;
   get?: GetResponse | undefined;
   put?: PutResponse | undefined;
   delete?: DeleteResponse | undefined;
   incr?: IncrResponse | undefined;
-  error?:
-    | Error
+  error?: Error | undefined;
+  txn?: TxnResponse | undefined;
+  snapshot?:
+    | SnapshotResponse
     | undefined;
   /** The gRPC status code with which the call's own method would have ended: 0 unless the result is an `error`. */
   status: number;
@@ -616,6 +626,8 @@ export interface SnapshotRequest {
    * number counts from the end of its range. 0, or no number, means all rows.
    */
   limits: bigint[];
+  /** A key to read at the new timestamp, which saves a call of `Get`. */
+  get: Buffer;
 }
 
 export interface SnapshotResponse {
@@ -626,6 +638,8 @@ export interface SnapshotResponse {
   ticket: Buffer;
   /** The turn has not come yet, and `at` is 0. Repeat the request with `ticket` at once; it keeps its place. */
   queued: boolean;
+  /** The result for `get`. If it is absent, because the read has failed or the node ignores that field, call `Get`. */
+  got: GetResponse | undefined;
 }
 
 export interface RangeRequest {
@@ -890,8 +904,8 @@ export interface GatewaysResponse {
    * | `allow_accepted`, `skip_renewal` | the node obeys the fields of that name |
    * | `incr_ttl` | the node obeys the `ttl_ms` of an increment |
    * | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
-   *
-   * Release 0.6.0 adds `feeds` and `previous_values`.
+   * | `feeds`, `previous_values` | since 0.6.0: the node has the methods for feeds, and obeys the field of that name |
+   * | `multiplex_stream` | since 0.6.0: `Multiplex` takes a stream of requests, and the calls `txn` and `snapshot` |
    * | `add` | since 0.6.0: the node has that method, the operations `add` and `put_keeping_ttl`, and `limits` |
    */
   features: string[];
@@ -2703,7 +2717,15 @@ export const MultiplexRequest: MessageFns<MultiplexRequest> = {
 };
 
 function createBaseSingleCall(): SingleCall {
-  return { get: undefined, put: undefined, delete: undefined, incr: undefined, timeoutMs: 0 };
+  return {
+    get: undefined,
+    put: undefined,
+    delete: undefined,
+    incr: undefined,
+    txn: undefined,
+    snapshot: undefined,
+    timeoutMs: 0,
+  };
 }
 
 export const SingleCall: MessageFns<SingleCall> = {
@@ -2719,6 +2741,12 @@ export const SingleCall: MessageFns<SingleCall> = {
     }
     if (message.incr !== undefined) {
       IncrRequest.encode(message.incr, writer.uint32(34).fork()).join();
+    }
+    if (message.txn !== undefined) {
+      TxnRequest.encode(message.txn, writer.uint32(50).fork()).join();
+    }
+    if (message.snapshot !== undefined) {
+      SnapshotRequest.encode(message.snapshot, writer.uint32(58).fork()).join();
     }
     if (message.timeoutMs !== 0) {
       writer.uint32(40).uint32(message.timeoutMs);
@@ -2771,6 +2799,22 @@ export const SingleCall: MessageFns<SingleCall> = {
             message.incr = IncrRequest.decode(reader, reader.uint32());
             continue;
           }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.txn = TxnRequest.decode(reader, reader.uint32());
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.snapshot = SnapshotRequest.decode(reader, reader.uint32());
+            continue;
+          }
           case 5: {
             if (tag !== 40) {
               break;
@@ -2804,13 +2848,17 @@ export const SingleCall: MessageFns<SingleCall> = {
     message.incr = (object.incr !== undefined && object.incr !== null)
       ? IncrRequest.fromPartial(object.incr)
       : undefined;
+    message.txn = (object.txn !== undefined && object.txn !== null) ? TxnRequest.fromPartial(object.txn) : undefined;
+    message.snapshot = (object.snapshot !== undefined && object.snapshot !== null)
+      ? SnapshotRequest.fromPartial(object.snapshot)
+      : undefined;
     message.timeoutMs = object.timeoutMs ?? 0;
     return message;
   },
 };
 
 function createBaseMultiplexResponse(): MultiplexResponse {
-  return { results: [], leaders: [] };
+  return { results: [], leaders: [], last: false };
 }
 
 export const MultiplexResponse: MessageFns<MultiplexResponse> = {
@@ -2820,6 +2868,9 @@ export const MultiplexResponse: MessageFns<MultiplexResponse> = {
     }
     for (const v of message.leaders) {
       LeaderHint.encode(v!, writer.uint32(18).fork()).join();
+    }
+    if (message.last !== false) {
+      writer.uint32(24).bool(message.last);
     }
     return writer;
   },
@@ -2853,6 +2904,14 @@ export const MultiplexResponse: MessageFns<MultiplexResponse> = {
             message.leaders.push(LeaderHint.decode(reader, reader.uint32()));
             continue;
           }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.last = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2872,12 +2931,23 @@ export const MultiplexResponse: MessageFns<MultiplexResponse> = {
     const message = createBaseMultiplexResponse();
     message.results = object.results?.map((e) => SingleResult.fromPartial(e)) || [];
     message.leaders = object.leaders?.map((e) => LeaderHint.fromPartial(e)) || [];
+    message.last = object.last ?? false;
     return message;
   },
 };
 
 function createBaseSingleResult(): SingleResult {
-  return { index: 0, get: undefined, put: undefined, delete: undefined, incr: undefined, error: undefined, status: 0 };
+  return {
+    index: 0,
+    get: undefined,
+    put: undefined,
+    delete: undefined,
+    incr: undefined,
+    error: undefined,
+    txn: undefined,
+    snapshot: undefined,
+    status: 0,
+  };
 }
 
 export const SingleResult: MessageFns<SingleResult> = {
@@ -2899,6 +2969,12 @@ export const SingleResult: MessageFns<SingleResult> = {
     }
     if (message.error !== undefined) {
       Error.encode(message.error, writer.uint32(50).fork()).join();
+    }
+    if (message.txn !== undefined) {
+      TxnResponse.encode(message.txn, writer.uint32(66).fork()).join();
+    }
+    if (message.snapshot !== undefined) {
+      SnapshotResponse.encode(message.snapshot, writer.uint32(74).fork()).join();
     }
     if (message.status !== 0) {
       writer.uint32(56).int32(message.status);
@@ -2967,6 +3043,22 @@ export const SingleResult: MessageFns<SingleResult> = {
             message.error = Error.decode(reader, reader.uint32());
             continue;
           }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.txn = TxnResponse.decode(reader, reader.uint32());
+            continue;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.snapshot = SnapshotResponse.decode(reader, reader.uint32());
+            continue;
+          }
           case 7: {
             if (tag !== 56) {
               break;
@@ -3002,6 +3094,10 @@ export const SingleResult: MessageFns<SingleResult> = {
       ? IncrResponse.fromPartial(object.incr)
       : undefined;
     message.error = (object.error !== undefined && object.error !== null) ? Error.fromPartial(object.error) : undefined;
+    message.txn = (object.txn !== undefined && object.txn !== null) ? TxnResponse.fromPartial(object.txn) : undefined;
+    message.snapshot = (object.snapshot !== undefined && object.snapshot !== null)
+      ? SnapshotResponse.fromPartial(object.snapshot)
+      : undefined;
     message.status = object.status ?? 0;
     return message;
   },
@@ -4280,7 +4376,16 @@ export const OperationResult: MessageFns<OperationResult> = {
 };
 
 function createBaseSnapshotRequest(): SnapshotRequest {
-  return { ranges: [], reading: [], extend: 0n, earlier: [], ticket: Buffer.alloc(0), client: 0n, limits: [] };
+  return {
+    ranges: [],
+    reading: [],
+    extend: 0n,
+    earlier: [],
+    ticket: Buffer.alloc(0),
+    client: 0n,
+    limits: [],
+    get: Buffer.alloc(0),
+  };
 }
 
 export const SnapshotRequest: MessageFns<SnapshotRequest> = {
@@ -4318,6 +4423,9 @@ export const SnapshotRequest: MessageFns<SnapshotRequest> = {
         writer.sint64(v);
       }
       writer.join();
+    }
+    if (message.get.length !== 0) {
+      writer.uint32(90).bytes(message.get);
     }
     return writer;
   },
@@ -4401,6 +4509,14 @@ export const SnapshotRequest: MessageFns<SnapshotRequest> = {
 
             break;
           }
+          case 11: {
+            if (tag !== 90) {
+              break;
+            }
+
+            message.get = Buffer.from(reader.bytes());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4425,12 +4541,13 @@ export const SnapshotRequest: MessageFns<SnapshotRequest> = {
     message.ticket = object.ticket ?? Buffer.alloc(0);
     message.client = (object.client !== undefined && object.client !== null) ? BigInt(object.client) : 0n;
     message.limits = object.limits?.map((e) => BigInt(e)) || [];
+    message.get = object.get ?? Buffer.alloc(0);
     return message;
   },
 };
 
 function createBaseSnapshotResponse(): SnapshotResponse {
-  return { at: 0n, partial: false, ticket: Buffer.alloc(0), queued: false };
+  return { at: 0n, partial: false, ticket: Buffer.alloc(0), queued: false, got: undefined };
 }
 
 export const SnapshotResponse: MessageFns<SnapshotResponse> = {
@@ -4449,6 +4566,9 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
     }
     if (message.queued !== false) {
       writer.uint32(32).bool(message.queued);
+    }
+    if (message.got !== undefined) {
+      GetResponse.encode(message.got, writer.uint32(42).fork()).join();
     }
     return writer;
   },
@@ -4498,6 +4618,14 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
             message.queued = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.got = GetResponse.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4519,6 +4647,7 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
     message.partial = object.partial ?? false;
     message.ticket = object.ticket ?? Buffer.alloc(0);
     message.queued = object.queued ?? false;
+    message.got = (object.got !== undefined && object.got !== null) ? GetResponse.fromPartial(object.got) : undefined;
     return message;
   },
 };
@@ -6727,10 +6856,10 @@ export const KvService = {
     responseSerialize: (value: BatchResponse): Buffer => Buffer.from(BatchResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): BatchResponse => BatchResponse.decode(value),
   },
-  /** Carries many independent single-key calls, and streams their results as they end. */
+  /** Carries many independent calls, and streams their results as they end. */
   multiplex: {
     path: "/nomad.v1.Kv/Multiplex" as const,
-    requestStream: false as const,
+    requestStream: true as const,
     responseStream: true as const,
     requestSerialize: (value: MultiplexRequest): Buffer => Buffer.from(MultiplexRequest.encode(value).finish()),
     requestDeserialize: (value: Buffer): MultiplexRequest => MultiplexRequest.decode(value),
@@ -6887,8 +7016,8 @@ export interface KvServer extends UntypedServiceImplementation {
   expire: handleUnaryCall<ExpireRequest, ExpireResponse>;
   /** Writes and deletes many keys of any kind, not atomically. */
   batch: handleUnaryCall<BatchRequest, BatchResponse>;
-  /** Carries many independent single-key calls, and streams their results as they end. */
-  multiplex: handleServerStreamingCall<MultiplexRequest, MultiplexResponse>;
+  /** Carries many independent calls, and streams their results as they end. */
+  multiplex: handleBidiStreamingCall<MultiplexRequest, MultiplexResponse>;
   /** Counts the keys of a range. */
   count: handleUnaryCall<CountRequest, CountResponse>;
   /** Deletes all keys with a prefix, not atomically. */

@@ -90,8 +90,9 @@ func WithoutCompression() Option {
 	return func(s *settings) { s.compression = false }
 }
 
-// WithMultiplexing sets whether concurrent calls of Get, Put, Delete and Incr can share an RPC. The default is true,
-// unless the client has [WithDialOptions]: a shared RPC bypasses unary interceptors, and has no caller's context.
+// WithMultiplexing sets whether single-key calls, snapshots and commits can share a lasting stream to each gateway,
+// which saves CPU time. The default is true, unless the client has [WithDialOptions]: the stream bypasses unary
+// interceptors, and has no caller's context.
 func WithMultiplexing(enabled bool) Option {
 	return func(s *settings) { s.multiplexing = &enabled }
 }

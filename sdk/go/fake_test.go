@@ -33,7 +33,7 @@ type fakeCluster struct {
 	get       func(context.Context, *pb.GetRequest) (*pb.GetResponse, error)
 	txn       func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error)
 	put       func(context.Context, *pb.PutRequest) (*pb.PutResponse, error)
-	multiplex func(*pb.MultiplexRequest, grpc.ServerStreamingServer[pb.MultiplexResponse]) error
+	multiplex func(pb.Kv_MultiplexServer) error
 	graph     func(*pb.GraphWriteRequest) (*pb.GraphWriteResponse, error)
 	rows      func(*pb.RangeRequest, grpc.ServerStreamingServer[pb.RangeResponse]) error
 	query     func(*pb.QueryRequest, grpc.ServerStreamingServer[pb.QueryResponse]) error
@@ -52,7 +52,9 @@ type fakeCluster struct {
 	token     string
 	snapshots uint64
 	// partial makes a first read choose a partial snapshot that cannot be extended.
-	partial  bool
+	partial bool
+	// got is what a snapshot returns for the key "k", if it is asked to read that key.
+	got      *pb.GetResponse
 	attempts []Attempt
 	breakers []bool
 }
@@ -246,6 +248,9 @@ func (n fakeNode) Snapshot(_ context.Context, request *pb.SnapshotRequest) (resp
 			response.Ticket = append(request.Ticket, " granted"...)
 		}
 		response.Partial = n.cluster.partial && len(request.Reading) > 0 && request.Extend == 0
+		if string(request.Get) == "k" {
+			response.Got = n.cluster.got
+		}
 	})
 	return response, nil
 }
@@ -264,8 +269,8 @@ func (n fakeNode) Put(ctx context.Context, request *pb.PutRequest) (*pb.PutRespo
 	return n.cluster.put(ctx, request)
 }
 
-func (n fakeNode) Multiplex(request *pb.MultiplexRequest, out grpc.ServerStreamingServer[pb.MultiplexResponse]) error {
-	return n.cluster.multiplex(request, out)
+func (n fakeNode) Multiplex(stream pb.Kv_MultiplexServer) error {
+	return n.cluster.multiplex(stream)
 }
 
 func (n fakeNode) Txn(ctx context.Context, request *pb.TxnRequest) (*pb.TxnResponse, error) {

@@ -39,6 +39,10 @@ type Attempt struct {
 type hookList []Hooks
 
 func (l hookList) call(ctx context.Context, operation string) (context.Context, func(error)) {
+	if len(l) == 0 {
+		// This function captures nothing, so it needs no allocation.
+		return ctx, func(error) {}
+	}
 	var ends []func(error)
 	for _, hooks := range l {
 		if hooks.Call != nil {

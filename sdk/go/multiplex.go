@@ -1,21 +1,29 @@
-// Request batching: concurrent single-key calls to one gateway share a Multiplex RPC.
+// Multiplexing: small calls share one lasting Kv.Multiplex stream per gateway, which costs much less than an RPC each.
 //
-// A few calls go alone and at once. While they are in flight, further calls form a group, which leaves at the next
-// response, or when it is full. The group then holds back later calls until its own first response. If no response
-// comes, as from a stalled shard, the group leaves after holdLimit, and the unanswered calls no longer count.
+// The first call opens the stream in the background. Calls stay unary until the response headers arrive, because a node
+// of release 0.5.0 or a buffering proxy would hold them. The stream numbers its calls in the order of sending, and each
+// result names its call. No call waits for a timer, for the stream to open, or for another call's result.
 //
-// A group carries only first attempts, so each call keeps its own retry loop, write ID, deadline and hooks. A group
-// accepts no call once it is being sent, so a read never gets a result from before its start. multiplex_test.go guards
-// these rules.
+// The stream carries only first attempts, so each call keeps its own retry loop, write ID, deadline and hooks.
+//
+// These tests in multiplex_test.go guard the rules:
+//   - After a response with `last`, the calls without a result were not executed, and continue as unary calls:
+//     TestCallsAfterTheLastResponseGoUnaryWithoutDoubt.
+//   - After any other end, each sent write is in doubt: TestBrokenStreamRetriesUnansweredWritesWithTheirIDs.
+//   - Flow control never blocks a caller: TestCallsQueueBehindAFrozenNodeAndKeepTheirCancellation.
+//   - A stalled shard cannot fill the stream for other shards: TestUnansweredCallsAreBoundedEvenIfAbandoned.
+//   - A call is sent with its own token: TestReplacedTokenGetsANewStream.
+//   - Each call gets its own result, and is executed once: TestRandomStreamEndsNeverMixUpOrRepeatCalls.
 
 package nodenomad
 
 import (
 	"context"
 	"io"
+	"runtime"
 	"slices"
+	"strconv"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -28,53 +36,66 @@ import (
 )
 
 const (
-	aloneMax  = 4
-	holdLimit = 2 * time.Millisecond
 	// Together, these keep a request below the node's limit of 1 MiB.
-	groupMaxCalls      = 128
+	requestMaxCalls    = 128
 	sharedCallMaxBytes = 7 << 10
-	// refusalPause is how long calls go alone after a proxy has refused the method.
+	// A node stops reading a stream at 1,024 pending calls. Calls beyond this number are unary.
+	unansweredMax = 512
+	// lateLimit is how long a stream may delay its headers, or a result after the call's deadline.
+	lateLimit = 2 * time.Second
+	// openingInterval is the least time between two streams to a gateway, so that failures do not double each call.
+	openingInterval = time.Second
+	// refusalPause is how long calls are unary after a node or proxy has shown that it does not support the stream.
 	refusalPause = time.Minute
 )
 
-var errNoResult = status.Error(codes.Unavailable, "the response has no result for this call")
+var errNoResult = status.Error(codes.Unavailable, "the stream has no result for this call")
 
-// multiplexer is the state of one gateway's groups.
+// multiplexer is the state of one gateway's streams.
 type multiplexer struct {
+	// mu also guards the gateway's streams and their calls.
 	mu sync.Mutex
-	// inFlight counts the calls that hold back others. Each group replaces the counter when it leaves.
-	inFlight *int
-	filling  *callGroup
-	// pausedUntil is the end of a refusalPause.
-	pausedUntil time.Time
+	// current is the stream that takes new calls, or will once it is open. It can be nil.
+	current     *callStream
+	nextOpening time.Time
 }
 
-type callGroup struct {
-	token string
-	calls []*sharedCall
-	leave chan struct{}
+type callStream struct {
+	*multiplexer
+	token  string
+	cancel context.CancelFunc
+	// wake starts a round of sendQueue.
+	wake chan struct{}
+	// rpc is nil until the response headers have arrived.
+	rpc grpc.BidiStreamingClient[pb.MultiplexRequest, pb.MultiplexResponse]
+	// sending is set while a goroutine uses the sending side of rpc.
+	sending   bool
+	queue     []*sharedCall
+	nextIndex uint32
+	// unanswered has the calls that were sent, by index. An abandoned call stays, because it still occupies the node.
+	unanswered map[uint32]*sharedCall
 }
 
 type sharedCall struct {
-	request  *pb.SingleCall
+	// request is nil once the call has left the queue for the node.
+	request  proto.Message
 	deadline time.Time
-	// The group sets claimed to send the call, and the caller sets it to withdraw the call. The first one wins.
-	claimed atomic.Bool
-	// done takes the first outcome.
-	done chan outcome
+	done     chan outcome
+	// overdue is nil unless the caller has abandoned the call.
+	overdue *time.Timer
 }
 
-// outcome is the end of a shared call. The zero value means that nothing was executed, and that the call must go alone.
+// outcome is the end of a shared call. The zero value means that nothing was executed, and that the call must be unary.
 type outcome struct {
 	response proto.Message
 	err      error
 	sent     bool
 }
 
-// canShare reports whether the current attempt can join a group, which has no metadata but the token.
+// canShare reports whether the current attempt can use the stream, which has no metadata of a caller but the token.
 func (a *attempts) canShare(ctx context.Context, request proto.Message) bool {
 	switch request.(type) {
-	case *pb.GetRequest, *pb.PutRequest, *pb.DeleteRequest, *pb.IncrRequest:
+	case *pb.GetRequest, *pb.PutRequest, *pb.DeleteRequest, *pb.IncrRequest, *pb.TxnRequest, *pb.SnapshotRequest:
 	default:
 		return false
 	}
@@ -85,140 +106,238 @@ func (a *attempts) canShare(ctx context.Context, request proto.Message) bool {
 	return !hasMetadata
 }
 
-// join adds the attempt to a group, or returns nil if it goes alone. In that case, the caller must release the counter,
-// if there is one, after its RPC.
-func (a *attempts) join(ctx context.Context, request proto.Message) (_ *sharedCall, counter *int) {
+// share makes the attempt on the gateway's stream, if that is possible without waiting.
+func (a *attempts) share(ctx context.Context, request proto.Message) outcome {
 	m := &a.gateway.multiplexer
 	m.mu.Lock()
-	defer m.mu.Unlock()
-	switch {
-	case !m.pausedUntil.IsZero() && time.Now().Before(m.pausedUntil):
-		return nil, nil
-	case m.filling == nil && *m.inFlight < aloneMax:
-		*m.inFlight++
-		return nil, m.inFlight
-	case m.filling == nil:
-		m.filling = &callGroup{token: a.token, leave: make(chan struct{}, 1)}
-		go a.client.runGroup(a.gateway, m.filling)
-	case m.filling.token != a.token:
-		return nil, nil
+	s := a.openStream()
+	if s == nil || len(s.queue)+len(s.unanswered) >= unansweredMax {
+		m.mu.Unlock()
+		return outcome{}
 	}
-	call := &sharedCall{request: singleCall(request), done: make(chan outcome, 1)}
+	call := &sharedCall{request: request, done: make(chan outcome, 1)}
 	call.deadline, _ = ctx.Deadline()
-	if m.filling.calls = append(m.filling.calls, call); len(m.filling.calls) == groupMaxCalls {
-		signal(m.filling.leave, struct{}{})
-		m.filling = nil
-	}
-	return call, nil
-}
-
-func (m *multiplexer) release(counter *int, calls int) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	*counter -= calls
-	if counter == m.inFlight && m.filling != nil {
-		signal(m.filling.leave, struct{}{})
-	}
-}
-
-func (m *multiplexer) pause() {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.pausedUntil = time.Now().Add(refusalPause)
-}
-
-// seal closes a group to further calls, and returns the counter that it holds.
-func (m *multiplexer) seal(group *callGroup) *int {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.filling == group {
-		m.filling = nil
-	}
-	m.inFlight = new(aloneMax)
-	return m.inFlight
-}
-
-// wait never cancels the group, because other calls depend on it.
-func (call *sharedCall) wait(ctx context.Context) outcome {
+	s.submit(call)
+	m.mu.Unlock()
 	select {
-	case result := <-call.done:
-		return result
+	case end := <-call.done:
+		return end
 	case <-ctx.Done():
-		return outcome{err: status.FromContextError(ctx.Err()).Err(), sent: call.claimed.Swap(true)}
+		return s.abandon(call, status.FromContextError(ctx.Err()).Err())
 	}
 }
 
-func (c *Client) runGroup(g *gateway, group *callGroup) {
+// openStream returns the open stream for the attempt's token, or nil. It starts opening one if that is due. The caller
+// holds the lock.
+func (a *attempts) openStream() *callStream {
+	m := &a.gateway.multiplexer
+	if s := m.current; s != nil && s.token == a.token {
+		if s.rpc == nil {
+			return nil
+		}
+		return s
+	}
+	// An attempt that began just before the token was replaced must not bring the old token back.
+	if a.token != a.client.pool.config.Load().Token {
+		return nil
+	}
+	m.current.retire()
+	if now := time.Now(); !now.Before(m.nextOpening) {
+		bound := &binding{token: a.token, wantsHints: a.client.settings.discovery}
+		ctx, cancel := context.WithCancel(withBinding(context.Background(), bound))
+		m.current = &callStream{
+			multiplexer: m, token: a.token, cancel: cancel,
+			wake: make(chan struct{}, 1), unanswered: map[uint32]*sharedCall{},
+		}
+		m.nextOpening = now.Add(openingInterval)
+		go m.current.run(ctx, a.gateway.kv, &a.client.leaders)
+	}
+	return nil
+}
+
+// submit sends or queues a call. The caller holds the lock.
+//
+// Sending blocks while flow control holds back earlier requests. That is impossible if the node has answered them all,
+// so only then does a caller send from its own goroutine.
+func (s *callStream) submit(call *sharedCall) {
+	if s.queue = append(s.queue, call); len(s.queue) == 1 && len(s.unanswered) == 0 && !s.sending {
+		s.sendRequest()
+	} else {
+		// A caller that gives up can change its request while the stream is encoding it.
+		call.request = proto.Clone(call.request)
+	}
+	if len(s.queue) > 0 || s.current != s {
+		s.wakeSender()
+	}
+}
+
+func (s *callStream) wakeSender() {
 	select {
-	case <-group.leave:
-	case <-time.After(holdLimit):
-	}
-	counter := g.multiplexer.seal(group)
-	release := sync.OnceFunc(func() { g.multiplexer.release(counter, aloneMax) })
-	defer release()
-	var rest outcome
-	if len(group.calls) > 1 {
-		rest = c.sendGroup(g, group, release)
-	}
-	for _, call := range group.calls {
-		signal(call.done, rest)
+	case s.wake <- struct{}{}:
+	default:
 	}
 }
 
-// sendGroup delivers results as they arrive, and returns the outcome of the calls that got none.
-func (c *Client) sendGroup(g *gateway, group *callGroup, onResponse func()) outcome {
-	latest := slices.MaxFunc(group.calls, func(a, b *sharedCall) int { return a.deadline.Compare(b.deadline) })
-	bound := &binding{token: group.token, wantsHints: c.settings.discovery}
-	ctx, cancel := context.WithDeadline(withBinding(context.Background(), bound), latest.deadline)
-	defer cancel()
-	// Unlike the generated method, this opens the stream without sending, so a failure proves that nothing was sent.
-	stream, err := g.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, pb.Kv_Multiplex_FullMethodName)
-	if err != nil {
-		return outcome{}
+// sendRequest sends the oldest calls of the queue. The caller holds the lock, which is released meanwhile.
+func (s *callStream) sendRequest() {
+	request := &pb.MultiplexRequest{Calls: make([]*pb.SingleCall, min(len(s.queue), requestMaxCalls))}
+	for i := range request.Calls {
+		call := s.queue[i]
+		request.Calls[i], call.request = singleCall(call.request, time.Until(call.deadline)), nil
+		s.unanswered[s.nextIndex] = call
+		s.nextIndex++
 	}
-	calls := slices.DeleteFunc(slices.Clone(group.calls), func(call *sharedCall) bool { return call.claimed.Swap(true) })
-	if len(calls) == 0 {
-		return outcome{}
-	}
-	request := &pb.MultiplexRequest{}
-	for _, call := range calls {
-		call.request.TimeoutMs = nodeTimeoutMs(time.Until(call.deadline))
-		request.Calls = append(request.Calls, call.request)
-	}
-	for err = stream.SendMsg(request); err == nil; {
-		var response pb.MultiplexResponse
-		if err = stream.RecvMsg(&response); err != nil {
-			break
+	s.queue = slices.Delete(s.queue, 0, len(request.Calls))
+	s.sending = true
+	s.mu.Unlock()
+	// A failure ends the stream, and so reaches the calls through run.
+	_ = s.rpc.Send(request)
+	s.mu.Lock()
+	s.sending = false
+}
+
+// sendQueue sends the calls that their callers cannot send, and half-closes the stream once it is retired.
+func (s *callStream) sendQueue(ctx context.Context) {
+	for retired := false; !retired; {
+		select {
+		case <-s.wake:
+		case <-ctx.Done():
+			return
 		}
-		for _, hint := range response.Leaders {
-			c.leaders.learn(hint)
+		// The callers that one response has woken can then share one request.
+		runtime.Gosched()
+		s.mu.Lock()
+		for !s.sending && len(s.queue) > 0 {
+			s.sendRequest()
 		}
-		for _, result := range response.Results {
-			if result.Index < uint32(len(calls)) {
-				call := calls[result.Index]
-				signal(call.done, outcomeOf(call.request, result))
-			}
-		}
-		onResponse()
+		retired = !s.sending && s.current != s
+		s.mu.Unlock()
 	}
-	if err == io.EOF {
-		err = errNoResult
+	_ = s.rpc.CloseSend()
+}
+
+// abandon ends the wait for a call. It never cancels the stream, because other calls depend on it.
+func (s *callStream) abandon(call *sharedCall, err error) outcome {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(call.done) > 0 {
+		return <-call.done
 	}
-	if status.Code(err) == codes.Unimplemented {
-		g.multiplexer.pause()
+	if i := slices.Index(s.queue, call); i >= 0 {
+		s.queue = slices.Delete(s.queue, i, i+1)
+		return outcome{err: err}
 	}
+	// A node answers each call by its deadline. A stream that does not is stuck, although its connection may work.
+	call.overdue = time.AfterFunc(time.Until(call.deadline)+lateLimit, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.retire()
+	})
 	return outcome{err: err, sent: true}
 }
 
-// nodeTimeoutMs leaves the node time to report why a call has not finished. A node does the same with a gRPC deadline.
-func nodeTimeoutMs(remaining time.Duration) uint32 {
-	return uint32(max(1, (remaining - min(100*time.Millisecond, remaining/10)).Milliseconds()))
+// retire lets a stream finish its calls, and gives it no more. The caller holds the lock.
+func (s *callStream) retire() {
+	if s != nil && s.current == s {
+		s.current = nil
+		s.wakeSender()
+		// A stuck stream ignores the half-close. No caller waits longer than this.
+		time.AfterFunc(attemptTimeoutMax, s.cancel)
+	}
 }
 
-// singleCall copies the request, which its caller can change after giving up.
-func singleCall(request proto.Message) *pb.SingleCall {
-	call := &pb.SingleCall{}
-	switch r := proto.Clone(request).(type) {
+// run opens the stream and delivers its results. Closing the gateway's connection ends it.
+func (s *callStream) run(ctx context.Context, kv services, leaders *leaders) {
+	defer s.cancel()
+	err := s.open(ctx, kv)
+	for err == nil {
+		var response *pb.MultiplexResponse
+		if response, err = s.rpc.Recv(); err != nil {
+			break
+		}
+		for _, hint := range response.Leaders {
+			leaders.learn(hint)
+		}
+		if s.deliver(response.Results); response.Last {
+			break
+		}
+	}
+	s.end(err)
+}
+
+func (s *callStream) open(ctx context.Context, kv services) error {
+	// The stream has no deadline, and the node would otherwise limit each call to 10 s.
+	limit := strconv.FormatInt(attemptTimeoutMax.Milliseconds(), 10)
+	rpc, err := kv.Multiplex(metadata.AppendToOutgoingContext(ctx, "nomad-timeout-ms", limit))
+	if err != nil {
+		return err
+	}
+	// The connection is ready by now, so a slow handshake does not count.
+	late := time.AfterFunc(lateLimit, s.cancel)
+	headers, _ := rpc.Header()
+	if !late.Stop() {
+		return status.Error(codes.Unimplemented, "the stream has no response headers")
+	}
+	if headers == nil {
+		_, err := rpc.Recv()
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.rpc = rpc
+	go s.sendQueue(ctx)
+	return nil
+}
+
+func (s *callStream) deliver(results []*pb.SingleResult) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, result := range results {
+		if call := s.unanswered[result.Index]; call != nil {
+			delete(s.unanswered, result.Index)
+			call.finish(outcomeOf(result))
+		}
+	}
+}
+
+// end finishes the remaining calls. The error is nil after a response with `last`.
+func (s *callStream) end(err error) {
+	var rest outcome
+	if err == io.EOF {
+		rest = outcome{err: errNoResult, sent: true}
+	} else if err != nil {
+		// This drops a node's error object, whose outcome is that of the stream and proves nothing about a call.
+		rest = outcome{err: status.Error(status.Code(err), status.Convert(err).Message()), sent: true}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.current == s {
+		s.current = nil
+	}
+	if code := status.Code(err); code == codes.Unimplemented || code == codes.PermissionDenied {
+		s.nextOpening = time.Now().Add(refusalPause)
+	}
+	for _, call := range s.unanswered {
+		call.finish(rest)
+	}
+	for _, call := range s.queue {
+		call.finish(outcome{})
+	}
+	s.unanswered, s.queue = nil, nil
+}
+
+func (call *sharedCall) finish(end outcome) {
+	if call.overdue != nil {
+		call.overdue.Stop()
+	}
+	call.done <- end
+}
+
+func singleCall(request proto.Message, remaining time.Duration) *pb.SingleCall {
+	// This leaves the node time to report why a call has not finished. A node does the same with a gRPC deadline.
+	timeout := remaining - min(100*time.Millisecond, remaining/10)
+	call := &pb.SingleCall{TimeoutMs: uint32(max(1, timeout.Milliseconds()))}
+	switch r := request.(type) {
 	case *pb.GetRequest:
 		call.Request = &pb.SingleCall_Get{Get: r}
 	case *pb.PutRequest:
@@ -227,42 +346,40 @@ func singleCall(request proto.Message) *pb.SingleCall {
 		call.Request = &pb.SingleCall_Delete{Delete: r}
 	case *pb.IncrRequest:
 		call.Request = &pb.SingleCall_Incr{Incr: r}
+	case *pb.TxnRequest:
+		call.Request = &pb.SingleCall_Txn{Txn: r}
+	case *pb.SnapshotRequest:
+		call.Request = &pb.SingleCall_Snapshot{Snapshot: r}
 	}
 	return call
 }
 
-func outcomeOf(call *pb.SingleCall, result *pb.SingleResult) outcome {
+func outcomeOf(result *pb.SingleResult) outcome {
 	end := outcome{sent: true}
-	switch {
-	case result.GetError() != nil:
-		end.err = statusOf(result)
-	case call.GetGet() != nil && result.GetGet() != nil:
-		end.response = result.GetGet()
-	case call.GetPut() != nil && result.GetPut() != nil:
-		end.response = result.GetPut()
-	case call.GetDelete() != nil && result.GetDelete() != nil:
-		end.response = result.GetDelete()
-	case call.GetIncr() != nil && result.GetIncr() != nil:
-		end.response = result.GetIncr()
-	default:
-		end.err = errNoResult
+	switch r := result.Result.(type) {
+	case *pb.SingleResult_Get:
+		end.response = r.Get
+	case *pb.SingleResult_Put:
+		end.response = r.Put
+	case *pb.SingleResult_Delete:
+		end.response = r.Delete
+	case *pb.SingleResult_Incr:
+		end.response = r.Incr
+	case *pb.SingleResult_Txn:
+		end.response = r.Txn
+	case *pb.SingleResult_Snapshot:
+		end.response = r.Snapshot
+	case *pb.SingleResult_Error:
+		end.err = statusOf(codes.Code(result.Status), r.Error)
 	}
 	return end
 }
 
-// statusOf returns the error that the call would have got alone.
-func statusOf(result *pb.SingleResult) error {
-	withReport, err := status.New(codes.Code(result.Status), result.GetError().Error).WithDetails(result.GetError())
+// statusOf returns the error that a unary call would have got.
+func statusOf(code codes.Code, report *pb.Error) error {
+	withReport, err := status.New(code, report.Error).WithDetails(report)
 	if err != nil {
 		return err
 	}
 	return withReport.Err()
-}
-
-// signal sends a value unless the channel is full.
-func signal[T any](channel chan<- T, value T) {
-	select {
-	case channel <- value:
-	default:
-	}
 }

@@ -4,8 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
+	"io"
+	"math/rand/v2"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -19,60 +20,55 @@ import (
 	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
 )
 
-// sharing is a client whose first calls are stalled, so that further calls form a group. The test answers each group.
+// sharing is a client of one node. The node answers unary puts at once, and the test operates its streams.
 type sharing struct {
 	*fakeCluster
 	*Client
-	groups chan receivedGroup
-	// unstall lets one stalled call finish.
-	unstall chan struct{}
-	// alone lists the unary puts, except the stalled ones.
-	alone []*pb.PutRequest
+	streams chan nodeStream
+	unary   []*pb.PutRequest
 }
 
-type receivedGroup struct {
-	*pb.MultiplexRequest
-	grpc.ServerStreamingServer[pb.MultiplexResponse]
+type nodeStream struct {
+	pb.Kv_MultiplexServer
+	t   *testing.T
 	end chan error
 }
 
 func withSharing(t *testing.T, test func(*testing.T, *sharing)) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
-		s := &sharing{fakeCluster: f, groups: make(chan receivedGroup, 8), unstall: make(chan struct{})}
-		f.put = func(ctx context.Context, request *pb.PutRequest) (*pb.PutResponse, error) {
-			if string(request.Key) != "stalled" {
-				f.locked(func() { s.alone = append(s.alone, request) })
-			} else {
-				select {
-				case <-s.unstall:
-				case <-ctx.Done():
-				}
-			}
-			return &pb.PutResponse{Done: true, Ts: 1}, ctx.Err()
+		s := &sharing{fakeCluster: f, streams: make(chan nodeStream, 8)}
+		f.put = func(_ context.Context, request *pb.PutRequest) (*pb.PutResponse, error) {
+			f.locked(func() { s.unary = append(s.unary, request) })
+			return &pb.PutResponse{Done: true, Ts: 1}, nil
 		}
-		f.multiplex = func(request *pb.MultiplexRequest, out grpc.ServerStreamingServer[pb.MultiplexResponse]) error {
-			group := receivedGroup{request, out, make(chan error)}
-			s.groups <- group
+		f.multiplex = func(server pb.Kv_MultiplexServer) error {
+			stream := nodeStream{server, t, make(chan error)}
+			s.streams <- stream
 			select {
-			case err := <-group.end:
+			case err := <-stream.end:
 				return err
-			case <-out.Context().Done():
-				return out.Context().Err()
+			case <-server.Context().Done():
+				return server.Context().Err()
 			}
 		}
+		f.serverOptions = []grpc.ServerOption{grpc.StaticStreamWindowSize(64 << 10)}
+		f.restart(nodeA)
 		s.Client = f.connect([]string{nodeA}, WithMultiplexing(true))
-		for range aloneMax {
-			s.startPut(t.Context(), "stalled", nil)
-		}
 		test(t, s)
 	})
 }
 
-// startPut returns once the put is waiting. The clock does not advance.
-func (s *sharing) startPut(ctx context.Context, key string, value []byte) <-chan error {
+// elapse advances the fake clock.
+func elapse(duration time.Duration) {
+	<-time.After(duration)
+	synctest.Wait()
+}
+
+// startPut returns once the put is waiting or has ended. The clock does not advance.
+func (s *sharing) startPut(ctx context.Context, value []byte) <-chan error {
 	done := make(chan error, 1)
 	go func() {
-		_, err := s.Put(ctx, key, value)
+		_, err := s.Put(ctx, "k", value)
 		done <- err
 	}()
 	synctest.Wait()
@@ -80,14 +76,57 @@ func (s *sharing) startPut(ctx context.Context, key string, value []byte) <-chan
 }
 
 func (s *sharing) startPuts(count int) (puts []<-chan error) {
-	for i := range count {
-		puts = append(puts, s.startPut(s.t.Context(), fmt.Sprint(i), nil))
+	for range count {
+		puts = append(puts, s.startPut(s.t.Context(), nil))
 	}
 	return puts
 }
 
-func (g receivedGroup) answer(results ...*pb.SingleResult) {
-	_ = g.Send(&pb.MultiplexResponse{Results: results})
+// takeUnary returns the unary puts since its previous call.
+func (s *sharing) takeUnary() (puts []*pb.PutRequest) {
+	s.locked(func() { puts, s.unary = s.unary, nil })
+	return puts
+}
+
+// putOpensStream makes a put that must be unary and must not wait, and reports whether it has opened a stream.
+func (s *sharing) putOpensStream() bool {
+	s.t.Helper()
+	put := s.startPut(s.t.Context(), nil)
+	equal(s.t, []int{len(put), len(s.takeUnary())}, []int{1, 1})
+	succeeds(s.t, <-put)
+	return len(s.streams) > 0
+}
+
+// open returns a stream that takes calls.
+func (s *sharing) open() nodeStream {
+	s.t.Helper()
+	equal(s.t, s.putOpensStream(), true)
+	stream := <-s.streams
+	succeeds(s.t, stream.SendHeader(nil))
+	synctest.Wait()
+	return stream
+}
+
+// requests reads requests until they have a number of calls.
+func (n nodeStream) requests(calls int) (requests []*pb.MultiplexRequest) {
+	for calls > 0 {
+		request, err := n.Recv()
+		succeeds(n.t, err)
+		requests, calls = append(requests, request), calls-len(request.Calls)
+		synctest.Wait()
+	}
+	return requests
+}
+
+func (n nodeStream) next() *pb.SingleCall { return n.requests(1)[0].Calls[0] }
+
+func (n nodeStream) answer(results ...*pb.SingleResult) {
+	succeeds(n.t, n.Send(&pb.MultiplexResponse{Results: results}))
+	synctest.Wait()
+}
+
+func (n nodeStream) finish(err error) {
+	n.end <- err
 	synctest.Wait()
 }
 
@@ -99,254 +138,329 @@ func failed(index uint32, code codes.Code, report *pb.Error) *pb.SingleResult {
 	return &pb.SingleResult{Index: index, Status: int32(code), Result: &pb.SingleResult_Error{Error: report}}
 }
 
-func TestGroupLeavesAtTheNextResponseAndEachCallHasItsOwnResult(t *testing.T) {
+func canceledWithoutDoubt(err error) bool {
+	return errors.Is(err, context.Canceled) && !errors.Is(err, ErrUnknownOutcome)
+}
+
+func TestEachSharedCallHasItsOwnResultAndNoneWaits(t *testing.T) {
 	withSharing(t, func(t *testing.T, s *sharing) {
 		began := time.Now()
+		stream := s.open()
+		equal(t, metadata.ValueFromIncomingContext(stream.Context(), "nomad-timeout-ms"), []string{"60000"})
 		puts := s.startPuts(4)
-		s.unstall <- struct{}{}
-		group := <-s.groups
-		group.answer(written(3), failed(1, codes.PermissionDenied, &pb.Error{Code: "forbidden", Outcome: unchanged}))
+		first := stream.next()
+		stream.answer(written(3), written(3), written(9))
 		succeeds(t, <-puts[3])
+		stream.answer(failed(1, codes.PermissionDenied, &pb.Error{Code: "forbidden", Outcome: unchanged}))
 		failsWith(t, <-puts[1], ErrForbidden)
-		group.answer(failed(0, codes.Unknown, &pb.Error{Code: "unknown_outcome", Outcome: pb.Outcome_OUTCOME_UNKNOWN}))
-		equal(t, len(puts[0])+len(puts[2]), 0)
-		equal(t, s.count("Put", nodeA), 1+3)
-
-		// The unanswered call holds back nothing, and nothing has waited for a timer.
-		succeeds(t, <-s.startPut(t.Context(), "lone", nil))
-		s.locked(func() { equal(t, len(s.alone), 1) })
 		equal(t, time.Since(began), 0)
 
+		// A result of the wrong kind proves nothing, and a retry is unary.
+		stream.answer(&pb.SingleResult{Index: 0, Result: &pb.SingleResult_Get{Get: &pb.GetResponse{}}})
 		succeeds(t, <-puts[0])
-		equal(t, s.alone[1].Id.Retry, true)
-		equal(t, s.alone[1].Id.Sequence, group.Calls[0].GetPut().Id.Sequence)
+		retry := s.takeUnary()[0].Id
+		equal(t, []any{retry.Retry, retry.Sequence}, []any{true, first.GetPut().Id.Sequence})
+		equal(t, []int{len(puts[2]), s.count("Put", nodeA)}, []int{0, 1 + 4})
 	})
 }
 
-func TestStalledCallsDelayOthersOnceAndBriefly(t *testing.T) {
+func TestTransactionTakesTwoSharedCalls(t *testing.T) {
 	withSharing(t, func(t *testing.T, s *sharing) {
-		began := time.Now()
-		for range 3 {
-			succeeds(t, <-s.startPut(t.Context(), "other", nil))
-		}
-		equal(t, time.Since(began), holdLimit)
-		equal(t, len(s.groups), 0)
+		stream, done := s.open(), make(chan error)
+		go func() {
+			_, err := s.Transact(t.Context(), func(ctx context.Context, tx *Tx) error {
+				row, err := tx.Get(ctx, "k")
+				return errors.Join(err, tx.Put("copy", row.Value))
+			})
+			done <- err
+		}()
+		equal(t, string(stream.next().GetSnapshot().Get), "k")
+		snapshot := &pb.SnapshotResponse{At: 5, Got: &pb.GetResponse{Row: &pb.Row{Value: []byte("v")}}}
+		stream.answer(&pb.SingleResult{Result: &pb.SingleResult_Snapshot{Snapshot: snapshot}})
+		commit := stream.next().GetTxn()
+		equal(t, []any{commit.At, string(commit.Then[0].GetPut().Value)}, []any{uint64(5), "v"})
+		stream.answer(&pb.SingleResult{Index: 1, Result: &pb.SingleResult_Txn{Txn: &pb.TxnResponse{Done: true}}})
+		succeeds(t, <-done)
 	})
 }
 
-func TestBrokenGroupRetriesUnansweredWritesWithTheirIDs(t *testing.T) {
-	for _, end := range []error{errProxy, nil, status.Error(codes.Unimplemented, "from a proxy")} {
+func TestCallsAfterTheLastResponseGoUnaryWithoutDoubt(t *testing.T) {
+	withSharing(t, func(t *testing.T, s *sharing) {
+		stream, began := s.open(), time.Now()
+		puts := s.startPuts(2)
+		succeeds(t, stream.Send(&pb.MultiplexResponse{Results: []*pb.SingleResult{written(0)}, Last: true}))
+		succeeds(t, errors.Join(<-puts[0], <-puts[1]))
+		unary := s.takeUnary()
+		equal(t, []any{len(unary), unary[0].Id.Retry, s.count("Put", nodeA)}, []any{1, false, 1 + 2})
+		equal(t, time.Since(began), 0)
+		elapse(openingInterval)
+		s.open()
+	})
+}
+
+func TestBrokenStreamRetriesUnansweredWritesWithTheirIDs(t *testing.T) {
+	for _, end := range []error{errProxy, nil, errAborted, status.Error(codes.Unimplemented, "from a proxy")} {
 		withSharing(t, func(t *testing.T, s *sharing) {
+			stream := s.open()
 			puts := s.startPuts(2)
-			group := <-s.groups
-			group.answer(written(0), written(7))
-			group.end <- end
-			succeeds(t, errors.Join(<-puts[0], <-puts[1]))
-			want := group.Calls[1].GetPut()
+			want := stream.requests(2)[1].Calls[0].GetPut()
 			want.Id.Retry = true
-			if len(s.alone) != 1 || !proto.Equal(s.alone[0], want) {
-				t.Fatalf("after %v, got the retries %v, want %v", end, s.alone, want)
+			stream.answer(written(0))
+			stream.finish(end)
+			succeeds(t, errors.Join(<-puts[0], <-puts[1]))
+			if retries := s.takeUnary(); len(retries) != 1 || !proto.Equal(retries[0], want) {
+				t.Fatalf("after %v, got the retries %v, want %v", end, retries, want)
 			}
+		})
+	}
+}
+
+func TestFailedOpeningIsRepeatedAfterAPause(t *testing.T) {
+	for _, test := range []struct {
+		// end is nil for a node that withholds the headers.
+		end   error
+		pause time.Duration
+	}{
+		{nil, refusalPause},
+		{status.Error(codes.Unimplemented, "unknown method"), refusalPause},
+		{status.Error(codes.PermissionDenied, "from a proxy"), refusalPause},
+		{errProxy, openingInterval},
+		{errBusy, openingInterval},
+	} {
+		withSharing(t, func(t *testing.T, s *sharing) {
+			equal(t, s.putOpensStream(), true)
+			stream := <-s.streams
+			equal(t, s.putOpensStream(), false)
+			if test.end == nil {
+				elapse(lateLimit)
+				failsWith(t, stream.Context().Err(), context.Canceled)
+			} else {
+				stream.finish(test.end)
+			}
+			elapse(test.pause - 1)
+			equal(t, s.putOpensStream(), false)
+			elapse(1)
+			s.open()
+			equal(t, len(s.transitions()), 0)
 		})
 	}
 }
 
 func TestSharedCallsKeepTheirDeadlinesAndCancellation(t *testing.T) {
 	withSharing(t, func(t *testing.T, s *sharing) {
-		early, cancelEarly := context.WithCancel(t.Context())
-		late, cancelLate := context.WithCancel(t.Context())
-		short, cancelShort := context.WithTimeout(t.Context(), 102*time.Millisecond)
+		stream := s.open()
+		ctx, cancel := context.WithCancel(t.Context())
+		short, cancelShort := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancelShort()
-		unsent := s.startPut(early, "unsent", nil)
-		canceled := s.startPut(late, "canceled", nil)
-		expired := s.startPut(short, "expired", nil)
-		patient := s.startPut(t.Context(), "patient", nil)
-		cancelEarly()
-		if err := <-unsent; !errors.Is(err, context.Canceled) || errors.Is(err, ErrUnknownOutcome) {
-			t.Fatalf("a put that was never sent got %v", err)
-		}
-		group := <-s.groups
-		equal(t, len(group.Calls), 3)
-		equal(t, []uint32{group.Calls[1].TimeoutMs, group.Calls[2].TimeoutMs}, []uint32{90, 4898})
-		cancelLate()
+		expired, canceled, patient := s.startPut(short, nil), s.startPut(ctx, nil), s.startPut(t.Context(), nil)
+		equal(t, []uint32{stream.next().TimeoutMs, stream.next().TimeoutMs}, []uint32{90, 4900})
+		cancel()
 		failsWith(t, <-canceled, ErrUnknownOutcome)
 		failsWith(t, <-expired, ErrUnknownOutcome)
-		group.answer(written(2))
+		stream.answer(written(0), written(1), written(2))
 		succeeds(t, <-patient)
-		equal(t, len(s.alone), 0)
+
+		// Abandoned calls that got their results leave the stream in use.
+		elapse(time.Minute)
+		s.startPuts(1)
+		equal(t, len(s.takeUnary()), 0)
 	})
 }
 
-func TestReadNeverJoinsAGroupThatWasSentBeforeIt(t *testing.T) {
+func TestCallsQueueBehindAFrozenNodeAndKeepTheirCancellation(t *testing.T) {
 	withSharing(t, func(t *testing.T, s *sharing) {
-		rows := make(chan Row, 4)
-		readTwice := func() receivedGroup {
-			for _, option := range []GetOption{Stale(), At(9)} {
-				go func() {
-					row, _ := s.Get(t.Context(), "k", option)
-					rows <- row
-				}()
-				synctest.Wait()
+		stream, value := s.open(), make([]byte, sharedCallMaxBytes-64)
+		ctx, cancel := context.WithCancel(t.Context())
+		var puts []<-chan error
+		for range 40 {
+			puts = append(puts, s.startPut(ctx, value))
+		}
+		for range requestMaxCalls + 2 {
+			s.startPut(t.Context(), value)
+		}
+		cancel()
+		synctest.Wait()
+		sent := 0
+		for _, put := range puts {
+			equal(t, len(put), 1)
+			if !canceledWithoutDoubt(<-put) {
+				sent++
 			}
-			return <-s.groups
 		}
-		for ts, group := range []receivedGroup{readTwice(), readTwice()} {
-			equal(t, len(group.Calls), 2)
-			equal(t, []uint64{group.Calls[0].GetGet().At, group.Calls[1].GetGet().At}, []uint64{0, 9})
-			response := &pb.GetResponse{Row: &pb.Row{Ts: uint64(ts + 1)}}
-			group.answer(&pb.SingleResult{Result: &pb.SingleResult_Get{Get: response}})
-			equal(t, len(rows), 1)
-			equal(t, (<-rows).Timestamp, Timestamp(ts+1))
+		equal(t, 0 < sent && sent < len(puts), true)
+
+		// The node gets exactly the canceled calls that are in doubt, and then the others in full requests.
+		equal(t, len(stream.requests(sent)), sent)
+		rest := stream.requests(requestMaxCalls + 2)
+		equal(t, []int{len(rest[0].Calls), len(rest[1].Calls)}, []int{requestMaxCalls, 2})
+		equal(t, proto.Size(rest[0]) < 1<<20, true)
+	})
+}
+
+func TestUnansweredCallsAreBoundedEvenIfAbandoned(t *testing.T) {
+	withSharing(t, func(t *testing.T, s *sharing) {
+		stream := s.open()
+		ctx, cancel := context.WithCancel(t.Context())
+		for range unansweredMax {
+			s.startPut(ctx, nil)
+		}
+		cancel()
+		equal(t, s.putOpensStream(), false)
+		stream.answer(written(7))
+		put := s.startPut(t.Context(), nil)
+		stream.answer(written(unansweredMax))
+		succeeds(t, <-put)
+		equal(t, len(s.takeUnary()), 0)
+	})
+}
+
+func TestStuckStreamIsReplaced(t *testing.T) {
+	withSharing(t, func(t *testing.T, s *sharing) {
+		stuck := s.open()
+		succeeds(t, <-s.startPut(t.Context(), nil))
+		equal(t, s.takeUnary()[0].Id.Retry, true)
+		elapse(lateLimit)
+		s.open()
+		elapse(attemptTimeoutMax)
+		failsWith(t, stuck.Context().Err(), context.Canceled)
+	})
+}
+
+func TestSharedCallLeavesASilentGateway(t *testing.T) {
+	withSharing(t, func(t *testing.T, s *sharing) {
+		s.open()
+		put, began := s.startPut(t.Context(), nil), time.Now()
+		s.locked(func() { s.hanging = nodeA })
+		s.pool.update([]string{nodeB})
+		succeeds(t, <-put)
+		equal(t, []any{s.count("Put", nodeB), s.takeUnary()[0].Id.Retry}, []any{1, true})
+		equal(t, time.Since(began) < 1500*time.Millisecond, true)
+	})
+}
+
+func TestCallsThatCannotShareAreUnary(t *testing.T) {
+	withSharing(t, func(t *testing.T, s *sharing) {
+		s.open()
+		s.startPut(t.Context(), make([]byte, sharedCallMaxBytes))
+		s.startPut(metadata.AppendToOutgoingContext(t.Context(), "traceparent", "x"), nil)
+		equal(t, len(s.takeUnary()), 2)
+		// The fake's dialer is a dial option.
+		for _, options := range [][]Option{nil, {WithMultiplexing(false)}} {
+			s.Client = s.connect([]string{nodeA}, options...)
+			equal(t, s.putOpensStream(), false)
 		}
 	})
 }
 
-func TestCallsThatCannotShareGoAlone(t *testing.T) {
+func TestReplacedTokenGetsANewStream(t *testing.T) {
 	withSharing(t, func(t *testing.T, s *sharing) {
-		s.startPuts(2)
-		s.startPut(t.Context(), "large", make([]byte, sharedCallMaxBytes))
-		s.startPut(metadata.AppendToOutgoingContext(t.Context(), "traceparent", "x"), "traced", nil)
+		old := s.open()
+		elapse(openingInterval)
+		put := s.startPut(t.Context(), nil)
 		s.pool.config.Store(&Config{Gateways: []string{nodeA}, Token: "other"})
-		s.startPut(t.Context(), "other user", nil)
-		equal(t, len(s.alone), 3)
-		group := <-s.groups
-		equal(t, len(group.Calls), 2)
-		equal(t, tokenOf(group.Context()), "secret")
-		equal(t, s.connect([]string{nodeA}).settings.multiplexes(), false)
+		equal(t, []string{tokenOf(old.Context()), tokenOf(s.open().Context())}, []string{"secret", "other"})
+		old.next()
+		_, err := old.Recv()
+		failsWith(t, err, io.EOF)
+		old.answer(written(0))
+		succeeds(t, <-put)
+
+		// The end of the old stream leaves the new one in use.
+		old.finish(nil)
+		s.startPuts(1)
+		equal(t, len(s.takeUnary()), 0)
 	})
 }
 
-func TestGroupsAreBounded(t *testing.T) {
+func TestStreamEndsWithItsGatewayOrClient(t *testing.T) {
 	withSharing(t, func(t *testing.T, s *sharing) {
-		for range groupMaxCalls + 2 {
-			s.startPut(t.Context(), "k", make([]byte, sharedCallMaxBytes-64))
-		}
-		equal(t, len(s.groups), 1)
-		full := <-s.groups
-		equal(t, []int{len(full.Calls), len((<-s.groups).Calls)}, []int{groupMaxCalls, 2})
-		equal(t, proto.Size(full.MultiplexRequest) < 1<<20, true)
-	})
-}
+		retired := s.open()
+		s.pool.config.Store(&Config{Gateways: []string{nodeB}, Token: "secret"})
+		s.pool.update(nil)
+		_, err := retired.Recv()
+		failsWith(t, err, io.EOF)
 
-func TestCallsGoAloneForAWhileAfterAProxyRefusesMultiplex(t *testing.T) {
-	withSharing(t, func(t *testing.T, s *sharing) {
-		puts := s.startPuts(2)
-		(<-s.groups).end <- status.Error(codes.Unimplemented, "unknown method")
-		succeeds(t, errors.Join(<-puts[0], <-puts[1]))
-		equal(t, s.alone[0].Id.Retry && s.alone[1].Id.Retry, true)
-		formsGroup := func() bool {
-			for range aloneMax {
-				s.startPut(t.Context(), "stalled", nil)
-			}
-			s.startPuts(2)
-			time.Sleep(2 * holdLimit)
-			return len(s.groups) > 0
-		}
-		equal(t, formsGroup(), false)
-		time.Sleep(refusalPause)
-		equal(t, formsGroup(), true)
-	})
-}
-
-func TestCloseEndsSharedCalls(t *testing.T) {
-	withSharing(t, func(t *testing.T, s *sharing) {
-		sent := s.startPuts(2)
-		<-s.groups
-		queued := s.startPuts(2)
+		stream := s.open()
+		put := s.startPut(t.Context(), nil)
 		s.Close()
-		failsWith(t, <-sent[0], ErrUnknownOutcome)
-		failsWith(t, <-queued[0], ErrClosed)
+		failsWith(t, <-put, ErrUnknownOutcome)
+		synctest.Wait()
+		failsWith(t, stream.Context().Err(), context.Canceled)
+		failsWith(t, retired.Context().Err(), context.Canceled)
 	})
 }
 
-func hint(start, end, address string) *pb.LeaderHint {
-	return &pb.LeaderHint{Start: []byte(start), End: []byte(end), Node: "n" + address}
-}
-
-func TestGroupDeliversHints(t *testing.T) {
+func TestStreamDeliversHintsIfDiscoveryIsOn(t *testing.T) {
 	withSharing(t, func(t *testing.T, s *sharing) {
 		s.leaders.setNodes([]*pb.Gateway{{Node: "n" + nodeB, Address: nodeB}})
-		s.startPuts(2)
-		group := <-s.groups
-		equal(t, metadata.ValueFromIncomingContext(group.Context(), "nomad-leader-hints"), []string{"1"})
-		succeeds(t, group.Send(&pb.MultiplexResponse{Leaders: []*pb.LeaderHint{hint("", "", nodeB)}}))
+		stream := s.open()
+		equal(t, metadata.ValueFromIncomingContext(stream.Context(), "nomad-leader-hints"), []string{"1"})
+		succeeds(t, stream.Send(&pb.MultiplexResponse{Leaders: []*pb.LeaderHint{hint("", "", nodeB)}}))
 		synctest.Wait()
 		equal(t, s.leaders.address([]byte("k")), nodeB)
+
+		s.Client = s.connect([]string{nodeA}, WithMultiplexing(true), WithoutDiscovery())
+		equal(t, metadata.ValueFromIncomingContext(s.open().Context(), "nomad-leader-hints"), nil)
 	})
 }
 
-// hintAtB makes all reads name the second node as their leader, even if the client has not asked.
-func hintAtB(f *fakeCluster) (asked *bool) {
-	asked = new(bool)
-	f.members = []string{nodeA, nodeB}
-	f.get = func(ctx context.Context, _ *pb.GetRequest) (*pb.GetResponse, error) {
-		f.locked(func() { *asked = metadata.ValueFromIncomingContext(ctx, "nomad-leader-hints") != nil })
-		encoded, _ := proto.Marshal(hint("a", "m", nodeB))
-		return &pb.GetResponse{Row: &pb.Row{}}, grpc.SetTrailer(ctx, metadata.Pairs("nomad-leader-bin", string(encoded)))
-	}
-	return asked
-}
-
-// readsAtA returns how many of 40 successful reads have tried the first node.
-func readsAtA(f *fakeCluster, c *Client, key string, options ...GetOption) int {
-	before := f.count("Get", nodeA)
-	for range 40 {
-		_, err := c.Get(f.t.Context(), key, options...)
-		succeeds(f.t, err)
-		synctest.Wait()
-	}
-	return f.count("Get", nodeA) - before
-}
-
-func TestHintsRouteCallsWhileTheLeaderWorks(t *testing.T) {
-	for _, freezes := range []bool{false, true} {
-		withCluster(t, func(t *testing.T, f *fakeCluster) {
-			asked := hintAtB(f)
-			c := f.connect([]string{nodeA})
-			equal(t, readsAtA(f, c, "k"), 1)
-			equal(t, *asked, true)
-			equal(t, readsAtA(f, c, "m") > 0, true)
-			equal(t, readsAtA(f, c, "k", Stale()) > 0, true)
-			before := f.count("Get", nodeB)
-			if freezes {
-				f.locked(func() { f.hanging = nodeB })
-			} else {
-				f.stop(nodeB)
-			}
-			equal(t, readsAtA(f, c, "k"), 40)
-			equal(t, f.count("Get", nodeB)-before <= 1, true)
-		})
-	}
-}
-
-func TestClientWithoutDiscoveryIgnoresHints(t *testing.T) {
+func TestRandomStreamEndsNeverMixUpOrRepeatCalls(t *testing.T) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
-		asked := hintAtB(f)
-		equal(t, readsAtA(f, f.connect([]string{nodeA}, WithoutDiscovery()), "k"), 40)
-		equal(t, *asked, false)
-	})
-}
-
-func TestHintsReplaceWhatTheyOverlapAndAreBounded(t *testing.T) {
-	l := leaders{addresses: map[string]string{"n1": "1", "n2": "2", "n3": "3"}}
-	routes := func() (all string) {
-		for key := range strings.SplitSeq("a b c d e f", " ") {
-			all += (l.address([]byte(key)) + "-")[:1]
+		random, applied, shared := rand.New(rand.NewPCG(1, 2)), map[string]bool{}, 0
+		draw := func(n int) (drawn int) {
+			f.locked(func() { drawn = random.IntN(n) })
+			return drawn
 		}
-		return all
-	}
-	for _, h := range []*pb.LeaderHint{hint("e", "", "3"), hint("", "b", "1"), hint("c", "e", "2"), hint("d", "a", "1")} {
-		l.learn(h)
-	}
-	equal(t, routes(), "1-2233")
-	l.learn(hint("b", "d", "3"))
-	equal(t, routes(), "133-33")
-	l.forget([]byte("f"))
-	l.learn(hint("", "b", "unknown"))
-	equal(t, routes(), "-33---")
-	for i := range leaderHintsMax + 10 {
-		l.learn(hint(fmt.Sprintf("%05d", i), fmt.Sprintf("%05d", i+1), "1"))
-	}
-	equal(t, len(l.hints), leaderHintsMax)
-	equal(t, slices.IsSortedFunc(l.hints, func(a, b *pb.LeaderHint) int { return slices.Compare(a.Start, b.Start) }), true)
+		// A put's timestamp is its key, and only a declared retry may arrive twice.
+		f.put = func(_ context.Context, request *pb.PutRequest) (*pb.PutResponse, error) {
+			f.locked(func() {
+				if applied[string(request.Key)] && !request.Id.Retry {
+					t.Errorf("the put of %s was applied twice", request.Key)
+				}
+				applied[string(request.Key)] = true
+			})
+			response := &pb.PutResponse{Done: true}
+			_, err := fmt.Sscan(string(request.Key), &response.Ts)
+			return response, err
+		}
+		f.multiplex = func(stream pb.Kv_MultiplexServer) error {
+			err := stream.SendHeader(nil)
+			for index := uint32(0); err == nil; {
+				var request *pb.MultiplexRequest
+				if request, err = stream.Recv(); err != nil {
+					break
+				}
+				response := &pb.MultiplexResponse{}
+				for _, call := range request.Calls {
+					if response.Last = draw(100) == 0; response.Last {
+						return stream.Send(response)
+					}
+					put, _ := f.put(stream.Context(), call.GetPut())
+					result := &pb.SingleResult{Index: index, Result: &pb.SingleResult_Put{Put: put}}
+					response.Results = append([]*pb.SingleResult{result}, response.Results...)
+					index++
+					f.locked(func() { shared++ })
+					if draw(100) == 0 {
+						return errProxy
+					}
+				}
+				err = stream.Send(response)
+			}
+			return err
+		}
+		client := f.client(WithMultiplexing(true))
+		var callers sync.WaitGroup
+		for caller := range 16 {
+			callers.Go(func() {
+				for key := caller * 100; key < caller*100+60; key++ {
+					if ts, err := client.Put(t.Context(), fmt.Sprint(key), nil); err != nil || ts != Timestamp(key) {
+						t.Errorf("the put of %d got %d, %v", key, ts, err)
+					}
+					<-time.After(time.Duration(draw(2)) * openingInterval)
+				}
+			})
+		}
+		callers.Wait()
+		f.locked(func() { equal(t, shared > 100, true) })
+	})
 }

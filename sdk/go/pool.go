@@ -26,6 +26,9 @@ const (
 	probeTimeout = 2 * time.Second
 	// How long other gateways are preferred to one that has reported that it reaches no quorum.
 	noQuorumPause = 5 * time.Second
+	// Dynamic flow control would add a ping to almost every call. These windows allow 40 MiB/s at a round trip of 100 ms.
+	streamWindowBytes     = 4 << 20
+	connectionWindowBytes = 16 << 20
 )
 
 // services has the methods of all services that the client calls.
@@ -109,7 +112,6 @@ func (p *pool) add(address string) error {
 		return invalid("cannot create a connection to %s: %v", address, err)
 	}
 	g.conn = conn
-	g.multiplexer.inFlight = new(0)
 	g.kv = stubs{pb.NewKvClient(conn), pb.NewCollectionsClient(conn), pb.NewCoordinationClient(conn), pb.NewPubSubClient(conn)}
 	p.gateways = append(p.gateways, g)
 	return nil
@@ -121,6 +123,8 @@ func (p *pool) dialOptions(g *gateway) []grpc.DialOption {
 		grpc.WithPerRPCCredentials(bearer{p}),
 		grpc.WithUserAgent("nodenomad-go"),
 		grpc.WithDisableRetry(),
+		grpc.WithStaticStreamWindowSize(streamWindowBytes),
+		grpc.WithStaticConnWindowSize(connectionWindowBytes),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageMaxBytes), grpc.MaxCallSendMsgSize(messageMaxBytes)),
 		// By default, gRPC waits up to two minutes before it reconnects to a restarted node.
 		grpc.WithConnectParams(grpc.ConnectParams{
@@ -164,8 +168,11 @@ func (p *pool) reconcile() {
 	}
 }
 
-// retire closes a dropped gateway once its unary calls have ended. Its streams then resume at another gateway.
+// retire closes a dropped gateway once its calls have ended. Its server streams then resume at another gateway.
 func (p *pool) retire(g *gateway) {
+	g.multiplexer.mu.Lock()
+	g.multiplexer.current.retire()
+	g.multiplexer.mu.Unlock()
 	select {
 	case <-time.After(attemptTimeoutMax):
 	case <-p.done:

@@ -190,18 +190,17 @@ func send[Request proto.Message, Response any](
 	return response, a.end(ctx, err, sent)
 }
 
-// transmit sends a request in a group or alone, and reports whether the request may have left this process.
+// transmit sends a request on the gateway's stream or as a unary call, and reports whether it may have left this process.
 func transmit[Request proto.Message, Response any](
 	ctx context.Context, a *attempts, call rpc[Request, Response], request Request,
 ) (response Response, sent bool, _ error) {
 	if a.canShare(ctx, request) {
-		if shared, counter := a.join(ctx, request); counter != nil {
-			defer a.gateway.multiplexer.release(counter, 1)
-		} else if shared != nil {
-			if end := shared.wait(ctx); end.sent || end.err != nil {
-				response, _ = end.response.(Response)
-				return response, end.sent, end.err
-			}
+		end := a.share(ctx, request)
+		if shared, ok := end.response.(Response); ok {
+			return shared, true, nil
+		}
+		if end.sent || end.err != nil {
+			return response, end.sent, cmp.Or(end.err, errNoResult)
 		}
 	}
 	ctx = withBinding(ctx, &binding{token: a.token, wantsHints: a.key != nil})

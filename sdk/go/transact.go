@@ -30,6 +30,8 @@ type reading struct {
 // errRestart ends a run whose partial snapshot cannot advance.
 var errRestart = &Error{Message: "the transaction's snapshot cannot advance", kind: ErrConflict}
 
+var errEnded = invalid("the transaction has ended")
+
 // TransactOption configures [Client.Transact].
 type TransactOption func(*transactSettings)
 
@@ -176,9 +178,15 @@ func (tx *Tx) read(
 	}
 	stored := map[string]*Row{}
 	if len(unknown) > 0 {
+		var get []byte
+		if len(unknown) == 1 {
+			get = []byte(unknown[0])
+		}
 		var fetched []*Row
-		at, err := tx.snapshot(ctx, reads...)
-		if err == nil {
+		at, got, err := tx.snapshot(ctx, get, reads...)
+		if got != nil {
+			fetched = []*Row{rowFrom(got.Row)}
+		} else if err == nil {
 			fetched, err = fetch(unknown, at)
 		}
 		if err != nil {
@@ -281,7 +289,7 @@ func (tx *Tx) scan(ctx context.Context, s scan, visit func(Row) bool) error {
 		read.limit = -read.limit
 	}
 	var err error
-	if stored.at, err = tx.snapshot(ctx, read); err != nil {
+	if stored.at, _, err = tx.snapshot(ctx, nil, read); err != nil {
 		return err
 	}
 	err = stored.run(tx.sticky(ctx), tx.client, func(row Row) bool {
@@ -310,11 +318,14 @@ func (tx *Tx) narrow(index int, last string, reverse bool) {
 	}
 }
 
-// snapshot returns the timestamp at which to read. The transaction's first read chooses it.
-func (tx *Tx) snapshot(ctx context.Context, reads ...reading) (at Timestamp, err error) {
+// snapshot returns the timestamp at which to read. The transaction's first read chooses it. If that takes a request,
+// the node may also read the key get at that timestamp, which saves a round trip.
+func (tx *Tx) snapshot(
+	ctx context.Context, get []byte, reads ...reading,
+) (at Timestamp, got *pb.GetResponse, err error) {
 	for _, read := range reads {
 		if len(tx.scope) > 0 && !slices.ContainsFunc(tx.scope, func(r KeyRange) bool { return r.covers(read.keys) }) {
-			return 0, invalid("the read at %q is outside the ranges of ReadsWithin", read.keys.Start)
+			return 0, nil, invalid("the read at %q is outside the ranges of ReadsWithin", read.keys.Start)
 		}
 	}
 	tx.snapshotting.Lock()
@@ -322,20 +333,20 @@ func (tx *Tx) snapshot(ctx context.Context, reads ...reading) (at Timestamp, err
 	err = tx.locked(func() { at = tx.at })
 	added := slices.DeleteFunc(slices.Clone(reads), func(read reading) bool { return tx.isNamed[read] })
 	if err != nil || at != 0 && (!tx.partial || len(added) == 0) {
-		return at, err
+		return at, nil, err
 	}
 	var response *pb.SnapshotResponse
 	switch {
 	case tx.partial:
-		response, err = tx.extend(ctx, at, added)
+		response, err = tx.extend(ctx, at, get, added)
 	case tx.mayBePartial:
 		all := rangesOf(slices.Concat(reads, tx.named))
-		response, err = tx.turn.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Reading: all})
+		response, err = tx.turn.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Reading: all, Get: get})
 	default:
-		response, err = tx.turn.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Ranges: protoRanges(tx.scope)})
+		response, err = tx.turn.snapshot(tx.sticky(ctx), &pb.SnapshotRequest{Ranges: protoRanges(tx.scope), Get: get})
 	}
 	if err != nil {
-		return 0, err
+		return 0, nil, err
 	}
 	mustRestart := tx.partial && !response.Partial
 	at = Timestamp(response.At)
@@ -344,15 +355,15 @@ func (tx *Tx) snapshot(ctx context.Context, reads ...reading) (at Timestamp, err
 		tx.name(added)
 	})
 	if mustRestart {
-		return 0, tx.fail(errRestart)
+		return 0, nil, tx.fail(errRestart)
 	}
-	return at, err
+	return at, response.Got, err
 }
 
 // extend makes a partial snapshot fresh for further reads. The response is not partial if that is impossible.
-func (tx *Tx) extend(ctx context.Context, at Timestamp, added []reading) (*pb.SnapshotResponse, error) {
+func (tx *Tx) extend(ctx context.Context, at Timestamp, get []byte, added []reading) (*pb.SnapshotResponse, error) {
 	send := func(earlier []reading) (*pb.SnapshotResponse, error) {
-		request := &pb.SnapshotRequest{Extend: uint64(at), Reading: rangesOf(added), Earlier: rangesOf(earlier)}
+		request := &pb.SnapshotRequest{Extend: uint64(at), Reading: rangesOf(added), Earlier: rangesOf(earlier), Get: get}
 		for _, read := range slices.Concat(added, earlier) {
 			request.Limits = append(request.Limits, read.limit)
 		}
@@ -425,7 +436,7 @@ func (tx *Tx) finish() (*pb.TxnRequest, error) {
 	if tx.err != nil {
 		return nil, tx.err
 	}
-	tx.err = invalid("the transaction has ended")
+	tx.err = errEnded
 	request := &pb.TxnRequest{At: uint64(tx.at), Advance: tx.advance}
 	if tx.firstAdded != "" {
 		request.Then = append(request.Then, tx.writes[tx.firstAdded])

@@ -65,6 +65,32 @@ func TestPartialSnapshotRestartsWithAllItsKeysAtOneGateway(t *testing.T) {
 	})
 }
 
+func TestFirstReadSharesTheSnapshotCall(t *testing.T) {
+	for _, test := range []struct {
+		got   *pb.GetResponse
+		value string
+		err   error
+		gets  int
+	}{
+		{got: &pb.GetResponse{Row: &pb.Row{Value: []byte("shared")}}, value: "shared"},
+		{got: &pb.GetResponse{}, err: ErrNotFound},
+		{got: nil, gets: 1},
+	} {
+		withCluster(t, func(t *testing.T, f *fakeCluster) {
+			f.locked(func() { f.got = test.got })
+			commits := f.scriptTxns()
+			_, err := f.client().Transact(t.Context(), func(ctx context.Context, tx *Tx) error {
+				row, err := tx.Get(ctx, "k")
+				equal(t, []any{string(row.Value), err}, []any{test.value, test.err})
+				return tx.Put("other", nil)
+			})
+			succeeds(t, err)
+			equal(t, f.count("Get", ""), test.gets)
+			equal(t, string((*commits)[0].Reads[0].GetKey()), "k")
+		})
+	}
+}
+
 func TestTransactionsThatMustNotCommit(t *testing.T) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
 		client, runs := f.client(), 0

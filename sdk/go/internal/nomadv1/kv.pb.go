@@ -1637,13 +1637,18 @@ func (x *BatchResult) GetAcceptedCopies() uint32 {
 	return 0
 }
 
-// Lets the concurrent calls of one client share the cost of a gRPC call. The node executes them concurrently and in no
-// order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
-// error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
+// Lets the calls of one client share a lasting stream, which costs both sides much less than a gRPC call for each. The
+// node executes them concurrently and in no order, each exactly as if it had arrived alone: with its own `WriteId`,
+// permission check, rate limit, result and error. A write can therefore be retried alone or in any other stream.
 //
-// If the stream ends with a node's error, the node has executed none of the calls. That error is then the error of this
-// attempt of each call, and is never `conclusive`. If the stream breaks or is cancelled, the results that have arrived
-// are valid, and each other write is in doubt.
+// The node sends the response headers at once. Release 0.5.0 instead waits for the end of the requests, and takes only
+// one, so wait for the headers before using a stream. The node reads no further request while 1,024 calls are pending.
+//
+// The node can end a stream at any time. It does so after 10 s without a call, before it stops, and when the stream's
+// credential is no longer valid. After the response with `last`, the calls without a result were not executed. If the
+// stream ends without that response, the results that have arrived are valid, and each other write is in doubt.
+//
+// A client without a gRPC library can exchange the same messages in a chunked HTTP/1.1 request and its response.
 type MultiplexRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 256 calls, in a request of at most 1 MiB.
@@ -1699,9 +1704,11 @@ type SingleCall struct {
 	//	*SingleCall_Put
 	//	*SingleCall_Delete
 	//	*SingleCall_Incr
+	//	*SingleCall_Txn
+	//	*SingleCall_Snapshot
 	Request isSingleCall_Request `protobuf_oneof:"request"`
-	// The time limit of this call, in milliseconds. The deadline of the `Multiplex` call applies if it is earlier, or if
-	// this is 0.
+	// The time limit of this call, in milliseconds. That of the stream applies if it is shorter, or if this is 0. A stream
+	// without a deadline gives each call 10 s, or the time in its metadata `nomad-timeout-ms`.
 	TimeoutMs     uint32 `protobuf:"varint,5,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1780,6 +1787,24 @@ func (x *SingleCall) GetIncr() *IncrRequest {
 	return nil
 }
 
+func (x *SingleCall) GetTxn() *TxnRequest {
+	if x != nil {
+		if x, ok := x.Request.(*SingleCall_Txn); ok {
+			return x.Txn
+		}
+	}
+	return nil
+}
+
+func (x *SingleCall) GetSnapshot() *SnapshotRequest {
+	if x != nil {
+		if x, ok := x.Request.(*SingleCall_Snapshot); ok {
+			return x.Snapshot
+		}
+	}
+	return nil
+}
+
 func (x *SingleCall) GetTimeoutMs() uint32 {
 	if x != nil {
 		return x.TimeoutMs
@@ -1807,6 +1832,14 @@ type SingleCall_Incr struct {
 	Incr *IncrRequest `protobuf:"bytes,4,opt,name=incr,proto3,oneof"`
 }
 
+type SingleCall_Txn struct {
+	Txn *TxnRequest `protobuf:"bytes,6,opt,name=txn,proto3,oneof"`
+}
+
+type SingleCall_Snapshot struct {
+	Snapshot *SnapshotRequest `protobuf:"bytes,7,opt,name=snapshot,proto3,oneof"`
+}
+
 func (*SingleCall_Get) isSingleCall_Request() {}
 
 func (*SingleCall_Put) isSingleCall_Request() {}
@@ -1815,15 +1848,19 @@ func (*SingleCall_Delete) isSingleCall_Request() {}
 
 func (*SingleCall_Incr) isSingleCall_Request() {}
 
-// The results that are ready. A result never waits for another call, so a slow shard delays only its own keys. A stream
-// that ends without an error has delivered exactly one result for each call.
+func (*SingleCall_Txn) isSingleCall_Request() {}
+
+func (*SingleCall_Snapshot) isSingleCall_Request() {}
+
+// The results that are ready. A result never waits for another call, so a slow shard delays only its own keys.
 type MultiplexResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// At least one result. All but the last of them add up to less than 64 KiB.
+	// All but the last of them add up to less than 64 KiB.
 	Results []*SingleResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	// The leaders of shards to which the node has forwarded calls, if the client has asked for hints. A stream has each
-	// hint at most once.
-	Leaders       []*LeaderHint `protobuf:"bytes,2,rep,name=leaders,proto3" json:"leaders,omitempty"`
+	// The leaders of shards to which the node has forwarded calls, if the client has asked for hints.
+	Leaders []*LeaderHint `protobuf:"bytes,2,rep,name=leaders,proto3" json:"leaders,omitempty"`
+	// The node has ended the stream, and will never execute the calls that have no result.
+	Last          bool `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1872,9 +1909,16 @@ func (x *MultiplexResponse) GetLeaders() []*LeaderHint {
 	return nil
 }
 
+func (x *MultiplexResponse) GetLast() bool {
+	if x != nil {
+		return x.Last
+	}
+	return false
+}
+
 type SingleResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The position of the call in `MultiplexRequest.calls`, from 0.
+	// The position of the call among all calls of the stream, from 0.
 	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
 	// The response of the call's own kind, or the error that its method would have reported.
 	//
@@ -1885,6 +1929,8 @@ type SingleResult struct {
 	//	*SingleResult_Delete
 	//	*SingleResult_Incr
 	//	*SingleResult_Error
+	//	*SingleResult_Txn
+	//	*SingleResult_Snapshot
 	Result isSingleResult_Result `protobuf_oneof:"result"`
 	// The gRPC status code with which the call's own method would have ended: 0 unless the result is an `error`.
 	Status        int32 `protobuf:"varint,7,opt,name=status,proto3" json:"status,omitempty"`
@@ -1981,6 +2027,24 @@ func (x *SingleResult) GetError() *Error {
 	return nil
 }
 
+func (x *SingleResult) GetTxn() *TxnResponse {
+	if x != nil {
+		if x, ok := x.Result.(*SingleResult_Txn); ok {
+			return x.Txn
+		}
+	}
+	return nil
+}
+
+func (x *SingleResult) GetSnapshot() *SnapshotResponse {
+	if x != nil {
+		if x, ok := x.Result.(*SingleResult_Snapshot); ok {
+			return x.Snapshot
+		}
+	}
+	return nil
+}
+
 func (x *SingleResult) GetStatus() int32 {
 	if x != nil {
 		return x.Status
@@ -2012,6 +2076,14 @@ type SingleResult_Error struct {
 	Error *Error `protobuf:"bytes,6,opt,name=error,proto3,oneof"`
 }
 
+type SingleResult_Txn struct {
+	Txn *TxnResponse `protobuf:"bytes,8,opt,name=txn,proto3,oneof"`
+}
+
+type SingleResult_Snapshot struct {
+	Snapshot *SnapshotResponse `protobuf:"bytes,9,opt,name=snapshot,proto3,oneof"`
+}
+
 func (*SingleResult_Get) isSingleResult_Result() {}
 
 func (*SingleResult_Put) isSingleResult_Result() {}
@@ -2021,6 +2093,10 @@ func (*SingleResult_Delete) isSingleResult_Result() {}
 func (*SingleResult_Incr) isSingleResult_Result() {}
 
 func (*SingleResult_Error) isSingleResult_Result() {}
+
+func (*SingleResult_Txn) isSingleResult_Result() {}
+
+func (*SingleResult_Snapshot) isSingleResult_Result() {}
 
 // Names the node that leads a range of keys. A call that goes to that node's gateway need not be forwarded. The hint
 // can be out of date at any time, which is harmless, because every node serves all keys.
@@ -3116,7 +3192,9 @@ type SnapshotRequest struct {
 	Client uint64 `protobuf:"fixed64,6,opt,name=client,proto3" json:"client,omitempty"`
 	// With `extend`: how many rows the transaction reads of each range of `reading`, and then of `earlier`. A negative
 	// number counts from the end of its range. 0, or no number, means all rows.
-	Limits        []int64 `protobuf:"zigzag64,10,rep,packed,name=limits,proto3" json:"limits,omitempty"`
+	Limits []int64 `protobuf:"zigzag64,10,rep,packed,name=limits,proto3" json:"limits,omitempty"`
+	// A key to read at the new timestamp, which saves a call of `Get`.
+	Get           []byte `protobuf:"bytes,11,opt,name=get,proto3" json:"get,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3200,6 +3278,13 @@ func (x *SnapshotRequest) GetLimits() []int64 {
 	return nil
 }
 
+func (x *SnapshotRequest) GetGet() []byte {
+	if x != nil {
+		return x.Get
+	}
+	return nil
+}
+
 type SnapshotResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    uint64                 `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
@@ -3208,7 +3293,9 @@ type SnapshotResponse struct {
 	// Not empty if the run has a turn, or is queued for one.
 	Ticket []byte `protobuf:"bytes,3,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// The turn has not come yet, and `at` is 0. Repeat the request with `ticket` at once; it keeps its place.
-	Queued        bool `protobuf:"varint,4,opt,name=queued,proto3" json:"queued,omitempty"`
+	Queued bool `protobuf:"varint,4,opt,name=queued,proto3" json:"queued,omitempty"`
+	// The result for `get`. If it is absent, because the read has failed or the node ignores that field, call `Get`.
+	Got           *GetResponse `protobuf:"bytes,5,opt,name=got,proto3" json:"got,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3269,6 +3356,13 @@ func (x *SnapshotResponse) GetQueued() bool {
 		return x.Queued
 	}
 	return false
+}
+
+func (x *SnapshotResponse) GetGot() *GetResponse {
+	if x != nil {
+		return x.Got
+	}
+	return nil
 }
 
 type RangeRequest struct {
@@ -4821,8 +4915,8 @@ type GatewaysResponse struct {
 	// | `allow_accepted`, `skip_renewal` | the node obeys the fields of that name |
 	// | `incr_ttl` | the node obeys the `ttl_ms` of an increment |
 	// | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
-	//
-	// Release 0.6.0 adds `feeds` and `previous_values`.
+	// | `feeds`, `previous_values` | since 0.6.0: the node has the methods for feeds, and obeys the field of that name |
+	// | `multiplex_stream` | since 0.6.0: `Multiplex` takes a stream of requests, and the calls `txn` and `snapshot` |
 	// | `add` | since 0.6.0: the node has that method, the operations `add` and `put_keeping_ttl`, and `limits` |
 	Features      []string `protobuf:"bytes,4,rep,name=features,proto3" json:"features,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -5052,26 +5146,31 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x05state\x18\x01 \x01(\x0e2\x14.nomad.v1.BatchStateR\x05state\x12'\n" +
 	"\x0faccepted_copies\x18\x02 \x01(\rR\x0eacceptedCopies\">\n" +
 	"\x10MultiplexRequest\x12*\n" +
-	"\x05calls\x18\x01 \x03(\v2\x14.nomad.v1.SingleCallR\x05calls\"\xea\x01\n" +
+	"\x05calls\x18\x01 \x03(\v2\x14.nomad.v1.SingleCallR\x05calls\"\xcd\x02\n" +
 	"\n" +
 	"SingleCall\x12(\n" +
 	"\x03get\x18\x01 \x01(\v2\x14.nomad.v1.GetRequestH\x00R\x03get\x12(\n" +
 	"\x03put\x18\x02 \x01(\v2\x14.nomad.v1.PutRequestH\x00R\x03put\x121\n" +
 	"\x06delete\x18\x03 \x01(\v2\x17.nomad.v1.DeleteRequestH\x00R\x06delete\x12+\n" +
-	"\x04incr\x18\x04 \x01(\v2\x15.nomad.v1.IncrRequestH\x00R\x04incr\x12\x1d\n" +
+	"\x04incr\x18\x04 \x01(\v2\x15.nomad.v1.IncrRequestH\x00R\x04incr\x12(\n" +
+	"\x03txn\x18\x06 \x01(\v2\x14.nomad.v1.TxnRequestH\x00R\x03txn\x127\n" +
+	"\bsnapshot\x18\a \x01(\v2\x19.nomad.v1.SnapshotRequestH\x00R\bsnapshot\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x05 \x01(\rR\ttimeoutMsB\t\n" +
-	"\arequest\"u\n" +
+	"\arequest\"\x89\x01\n" +
 	"\x11MultiplexResponse\x120\n" +
 	"\aresults\x18\x01 \x03(\v2\x16.nomad.v1.SingleResultR\aresults\x12.\n" +
-	"\aleaders\x18\x02 \x03(\v2\x14.nomad.v1.LeaderHintR\aleaders\"\xa7\x02\n" +
+	"\aleaders\x18\x02 \x03(\v2\x14.nomad.v1.LeaderHintR\aleaders\x12\x12\n" +
+	"\x04last\x18\x03 \x01(\bR\x04last\"\x8c\x03\n" +
 	"\fSingleResult\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12)\n" +
 	"\x03get\x18\x02 \x01(\v2\x15.nomad.v1.GetResponseH\x00R\x03get\x12)\n" +
 	"\x03put\x18\x03 \x01(\v2\x15.nomad.v1.PutResponseH\x00R\x03put\x122\n" +
 	"\x06delete\x18\x04 \x01(\v2\x18.nomad.v1.DeleteResponseH\x00R\x06delete\x12,\n" +
 	"\x04incr\x18\x05 \x01(\v2\x16.nomad.v1.IncrResponseH\x00R\x04incr\x12'\n" +
-	"\x05error\x18\x06 \x01(\v2\x0f.nomad.v1.ErrorH\x00R\x05error\x12\x16\n" +
+	"\x05error\x18\x06 \x01(\v2\x0f.nomad.v1.ErrorH\x00R\x05error\x12)\n" +
+	"\x03txn\x18\b \x01(\v2\x15.nomad.v1.TxnResponseH\x00R\x03txn\x128\n" +
+	"\bsnapshot\x18\t \x01(\v2\x1a.nomad.v1.SnapshotResponseH\x00R\bsnapshot\x12\x16\n" +
 	"\x06status\x18\a \x01(\x05R\x06statusB\b\n" +
 	"\x06result\"H\n" +
 	"\n" +
@@ -5140,7 +5239,7 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x0fOperationResult\x12\x1f\n" +
 	"\x03row\x18\x01 \x01(\v2\r.nomad.v1.RowR\x03row\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\x12\x14\n" +
-	"\x05value\x18\x03 \x01(\x12R\x05value\"\xf9\x01\n" +
+	"\x05value\x18\x03 \x01(\x12R\x05value\"\x8b\x02\n" +
 	"\x0fSnapshotRequest\x12*\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x12.nomad.v1.KeyRangeR\x06ranges\x12,\n" +
 	"\areading\x18\x02 \x03(\v2\x12.nomad.v1.KeyRangeR\areading\x12\x16\n" +
@@ -5149,12 +5248,14 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x06ticket\x18\x05 \x01(\fR\x06ticket\x12\x16\n" +
 	"\x06client\x18\x06 \x01(\x06R\x06client\x12\x16\n" +
 	"\x06limits\x18\n" +
-	" \x03(\x12R\x06limits\"l\n" +
+	" \x03(\x12R\x06limits\x12\x10\n" +
+	"\x03get\x18\v \x01(\fR\x03get\"\x95\x01\n" +
 	"\x10SnapshotResponse\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x04R\x02at\x12\x18\n" +
 	"\apartial\x18\x02 \x01(\bR\apartial\x12\x16\n" +
 	"\x06ticket\x18\x03 \x01(\fR\x06ticket\x12\x16\n" +
-	"\x06queued\x18\x04 \x01(\bR\x06queued\"\x95\x01\n" +
+	"\x06queued\x18\x04 \x01(\bR\x06queued\x12'\n" +
+	"\x03got\x18\x05 \x01(\v2\x15.nomad.v1.GetResponseR\x03got\"\x95\x01\n" +
 	"\fRangeRequest\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.nomad.v1.KeyRangeR\x05range\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x04R\x05limit\x12\x18\n" +
@@ -5283,7 +5384,7 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x0fCHANGE_KIND_PUT\x10\x01\x12\x17\n" +
 	"\x13CHANGE_KIND_DELETED\x10\x02\x12\x17\n" +
 	"\x13CHANGE_KIND_EXPIRED\x10\x03\x12\x1a\n" +
-	"\x16CHANGE_KIND_COLLECTION\x10\x042\xe6\n" +
+	"\x16CHANGE_KIND_COLLECTION\x10\x042\xe8\n" +
 	"\n" +
 	"\x02Kv\x122\n" +
 	"\x03Get\x12\x14.nomad.v1.GetRequest\x1a\x15.nomad.v1.GetResponse\x12>\n" +
@@ -5293,8 +5394,8 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x04Incr\x12\x15.nomad.v1.IncrRequest\x1a\x16.nomad.v1.IncrResponse\x123\n" +
 	"\x03Add\x12\x14.nomad.v1.AddRequest\x1a\x16.nomad.v1.IncrResponse\x12;\n" +
 	"\x06Expire\x12\x17.nomad.v1.ExpireRequest\x1a\x18.nomad.v1.ExpireResponse\x128\n" +
-	"\x05Batch\x12\x16.nomad.v1.BatchRequest\x1a\x17.nomad.v1.BatchResponse\x12F\n" +
-	"\tMultiplex\x12\x1a.nomad.v1.MultiplexRequest\x1a\x1b.nomad.v1.MultiplexResponse0\x01\x128\n" +
+	"\x05Batch\x12\x16.nomad.v1.BatchRequest\x1a\x17.nomad.v1.BatchResponse\x12H\n" +
+	"\tMultiplex\x12\x1a.nomad.v1.MultiplexRequest\x1a\x1b.nomad.v1.MultiplexResponse(\x010\x01\x128\n" +
 	"\x05Count\x12\x16.nomad.v1.CountRequest\x1a\x17.nomad.v1.CountResponse\x12M\n" +
 	"\fDeletePrefix\x12\x1d.nomad.v1.DeletePrefixRequest\x1a\x1e.nomad.v1.DeletePrefixResponse\x122\n" +
 	"\x03Txn\x12\x14.nomad.v1.TxnRequest\x1a\x15.nomad.v1.TxnResponse\x12A\n" +
@@ -5422,95 +5523,100 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	11, // 18: nomad.v1.SingleCall.put:type_name -> nomad.v1.PutRequest
 	13, // 19: nomad.v1.SingleCall.delete:type_name -> nomad.v1.DeleteRequest
 	15, // 20: nomad.v1.SingleCall.incr:type_name -> nomad.v1.IncrRequest
-	26, // 21: nomad.v1.MultiplexResponse.results:type_name -> nomad.v1.SingleResult
-	27, // 22: nomad.v1.MultiplexResponse.leaders:type_name -> nomad.v1.LeaderHint
-	8,  // 23: nomad.v1.SingleResult.get:type_name -> nomad.v1.GetResponse
-	12, // 24: nomad.v1.SingleResult.put:type_name -> nomad.v1.PutResponse
-	14, // 25: nomad.v1.SingleResult.delete:type_name -> nomad.v1.DeleteResponse
-	17, // 26: nomad.v1.SingleResult.incr:type_name -> nomad.v1.IncrResponse
-	70, // 27: nomad.v1.SingleResult.error:type_name -> nomad.v1.Error
-	5,  // 28: nomad.v1.CountRequest.range:type_name -> nomad.v1.KeyRange
-	33, // 29: nomad.v1.TxnRequest.conditions:type_name -> nomad.v1.TxnCondition
-	35, // 30: nomad.v1.TxnRequest.then:type_name -> nomad.v1.Operation
-	35, // 31: nomad.v1.TxnRequest.otherwise:type_name -> nomad.v1.Operation
-	34, // 32: nomad.v1.TxnRequest.reads:type_name -> nomad.v1.Read
-	3,  // 33: nomad.v1.TxnRequest.id:type_name -> nomad.v1.WriteId
-	6,  // 34: nomad.v1.TxnCondition.condition:type_name -> nomad.v1.Condition
-	5,  // 35: nomad.v1.Read.range:type_name -> nomad.v1.KeyRange
-	36, // 36: nomad.v1.Operation.get:type_name -> nomad.v1.GetOperation
-	37, // 37: nomad.v1.Operation.put:type_name -> nomad.v1.PutOperation
-	38, // 38: nomad.v1.Operation.delete:type_name -> nomad.v1.DeleteOperation
-	39, // 39: nomad.v1.Operation.incr:type_name -> nomad.v1.IncrOperation
-	40, // 40: nomad.v1.Operation.add:type_name -> nomad.v1.AddOperation
-	37, // 41: nomad.v1.Operation.put_keeping_ttl:type_name -> nomad.v1.PutOperation
-	42, // 42: nomad.v1.TxnResponse.results:type_name -> nomad.v1.OperationResult
-	4,  // 43: nomad.v1.OperationResult.row:type_name -> nomad.v1.Row
-	5,  // 44: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
-	5,  // 45: nomad.v1.SnapshotRequest.reading:type_name -> nomad.v1.KeyRange
-	5,  // 46: nomad.v1.SnapshotRequest.earlier:type_name -> nomad.v1.KeyRange
-	5,  // 47: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
-	4,  // 48: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
-	48, // 49: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
-	51, // 50: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
-	50, // 51: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
-	52, // 52: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
-	51, // 53: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
-	5,  // 54: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
-	57, // 55: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
-	2,  // 56: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
-	58, // 57: nomad.v1.Change.previous:type_name -> nomad.v1.PreviousValue
-	60, // 58: nomad.v1.ListFeedsResponse.feeds:type_name -> nomad.v1.Feed
-	56, // 59: nomad.v1.FeedBatch.sets:type_name -> nomad.v1.ChangesResponse
-	69, // 60: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
-	7,  // 61: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
-	9,  // 62: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
-	11, // 63: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
-	13, // 64: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
-	15, // 65: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
-	16, // 66: nomad.v1.Kv.Add:input_type -> nomad.v1.AddRequest
-	18, // 67: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
-	20, // 68: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
-	23, // 69: nomad.v1.Kv.Multiplex:input_type -> nomad.v1.MultiplexRequest
-	28, // 70: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
-	30, // 71: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
-	32, // 72: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
-	43, // 73: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
-	45, // 74: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
-	47, // 75: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
-	53, // 76: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
-	55, // 77: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
-	59, // 78: nomad.v1.Kv.CreateFeed:input_type -> nomad.v1.CreateFeedRequest
-	61, // 79: nomad.v1.Kv.ListFeeds:input_type -> nomad.v1.ListFeedsRequest
-	63, // 80: nomad.v1.Kv.DeleteFeed:input_type -> nomad.v1.DeleteFeedRequest
-	65, // 81: nomad.v1.Kv.FollowFeed:input_type -> nomad.v1.FollowFeedRequest
-	67, // 82: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
-	8,  // 83: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
-	10, // 84: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
-	12, // 85: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
-	14, // 86: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
-	17, // 87: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
-	17, // 88: nomad.v1.Kv.Add:output_type -> nomad.v1.IncrResponse
-	19, // 89: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
-	21, // 90: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
-	25, // 91: nomad.v1.Kv.Multiplex:output_type -> nomad.v1.MultiplexResponse
-	29, // 92: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
-	31, // 93: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
-	41, // 94: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
-	44, // 95: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
-	46, // 96: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
-	49, // 97: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
-	54, // 98: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
-	56, // 99: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
-	60, // 100: nomad.v1.Kv.CreateFeed:output_type -> nomad.v1.Feed
-	62, // 101: nomad.v1.Kv.ListFeeds:output_type -> nomad.v1.ListFeedsResponse
-	64, // 102: nomad.v1.Kv.DeleteFeed:output_type -> nomad.v1.DeleteFeedResponse
-	66, // 103: nomad.v1.Kv.FollowFeed:output_type -> nomad.v1.FeedBatch
-	68, // 104: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
-	83, // [83:105] is the sub-list for method output_type
-	61, // [61:83] is the sub-list for method input_type
-	61, // [61:61] is the sub-list for extension type_name
-	61, // [61:61] is the sub-list for extension extendee
-	0,  // [0:61] is the sub-list for field type_name
+	32, // 21: nomad.v1.SingleCall.txn:type_name -> nomad.v1.TxnRequest
+	43, // 22: nomad.v1.SingleCall.snapshot:type_name -> nomad.v1.SnapshotRequest
+	26, // 23: nomad.v1.MultiplexResponse.results:type_name -> nomad.v1.SingleResult
+	27, // 24: nomad.v1.MultiplexResponse.leaders:type_name -> nomad.v1.LeaderHint
+	8,  // 25: nomad.v1.SingleResult.get:type_name -> nomad.v1.GetResponse
+	12, // 26: nomad.v1.SingleResult.put:type_name -> nomad.v1.PutResponse
+	14, // 27: nomad.v1.SingleResult.delete:type_name -> nomad.v1.DeleteResponse
+	17, // 28: nomad.v1.SingleResult.incr:type_name -> nomad.v1.IncrResponse
+	70, // 29: nomad.v1.SingleResult.error:type_name -> nomad.v1.Error
+	41, // 30: nomad.v1.SingleResult.txn:type_name -> nomad.v1.TxnResponse
+	44, // 31: nomad.v1.SingleResult.snapshot:type_name -> nomad.v1.SnapshotResponse
+	5,  // 32: nomad.v1.CountRequest.range:type_name -> nomad.v1.KeyRange
+	33, // 33: nomad.v1.TxnRequest.conditions:type_name -> nomad.v1.TxnCondition
+	35, // 34: nomad.v1.TxnRequest.then:type_name -> nomad.v1.Operation
+	35, // 35: nomad.v1.TxnRequest.otherwise:type_name -> nomad.v1.Operation
+	34, // 36: nomad.v1.TxnRequest.reads:type_name -> nomad.v1.Read
+	3,  // 37: nomad.v1.TxnRequest.id:type_name -> nomad.v1.WriteId
+	6,  // 38: nomad.v1.TxnCondition.condition:type_name -> nomad.v1.Condition
+	5,  // 39: nomad.v1.Read.range:type_name -> nomad.v1.KeyRange
+	36, // 40: nomad.v1.Operation.get:type_name -> nomad.v1.GetOperation
+	37, // 41: nomad.v1.Operation.put:type_name -> nomad.v1.PutOperation
+	38, // 42: nomad.v1.Operation.delete:type_name -> nomad.v1.DeleteOperation
+	39, // 43: nomad.v1.Operation.incr:type_name -> nomad.v1.IncrOperation
+	40, // 44: nomad.v1.Operation.add:type_name -> nomad.v1.AddOperation
+	37, // 45: nomad.v1.Operation.put_keeping_ttl:type_name -> nomad.v1.PutOperation
+	42, // 46: nomad.v1.TxnResponse.results:type_name -> nomad.v1.OperationResult
+	4,  // 47: nomad.v1.OperationResult.row:type_name -> nomad.v1.Row
+	5,  // 48: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
+	5,  // 49: nomad.v1.SnapshotRequest.reading:type_name -> nomad.v1.KeyRange
+	5,  // 50: nomad.v1.SnapshotRequest.earlier:type_name -> nomad.v1.KeyRange
+	8,  // 51: nomad.v1.SnapshotResponse.got:type_name -> nomad.v1.GetResponse
+	5,  // 52: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
+	4,  // 53: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
+	48, // 54: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
+	51, // 55: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
+	50, // 56: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
+	52, // 57: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
+	51, // 58: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
+	5,  // 59: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
+	57, // 60: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
+	2,  // 61: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
+	58, // 62: nomad.v1.Change.previous:type_name -> nomad.v1.PreviousValue
+	60, // 63: nomad.v1.ListFeedsResponse.feeds:type_name -> nomad.v1.Feed
+	56, // 64: nomad.v1.FeedBatch.sets:type_name -> nomad.v1.ChangesResponse
+	69, // 65: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
+	7,  // 66: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
+	9,  // 67: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
+	11, // 68: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
+	13, // 69: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
+	15, // 70: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
+	16, // 71: nomad.v1.Kv.Add:input_type -> nomad.v1.AddRequest
+	18, // 72: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
+	20, // 73: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
+	23, // 74: nomad.v1.Kv.Multiplex:input_type -> nomad.v1.MultiplexRequest
+	28, // 75: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
+	30, // 76: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
+	32, // 77: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
+	43, // 78: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
+	45, // 79: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
+	47, // 80: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
+	53, // 81: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
+	55, // 82: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
+	59, // 83: nomad.v1.Kv.CreateFeed:input_type -> nomad.v1.CreateFeedRequest
+	61, // 84: nomad.v1.Kv.ListFeeds:input_type -> nomad.v1.ListFeedsRequest
+	63, // 85: nomad.v1.Kv.DeleteFeed:input_type -> nomad.v1.DeleteFeedRequest
+	65, // 86: nomad.v1.Kv.FollowFeed:input_type -> nomad.v1.FollowFeedRequest
+	67, // 87: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
+	8,  // 88: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
+	10, // 89: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
+	12, // 90: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
+	14, // 91: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
+	17, // 92: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
+	17, // 93: nomad.v1.Kv.Add:output_type -> nomad.v1.IncrResponse
+	19, // 94: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
+	21, // 95: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
+	25, // 96: nomad.v1.Kv.Multiplex:output_type -> nomad.v1.MultiplexResponse
+	29, // 97: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
+	31, // 98: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
+	41, // 99: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
+	44, // 100: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
+	46, // 101: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
+	49, // 102: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
+	54, // 103: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
+	56, // 104: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
+	60, // 105: nomad.v1.Kv.CreateFeed:output_type -> nomad.v1.Feed
+	62, // 106: nomad.v1.Kv.ListFeeds:output_type -> nomad.v1.ListFeedsResponse
+	64, // 107: nomad.v1.Kv.DeleteFeed:output_type -> nomad.v1.DeleteFeedResponse
+	66, // 108: nomad.v1.Kv.FollowFeed:output_type -> nomad.v1.FeedBatch
+	68, // 109: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
+	88, // [88:110] is the sub-list for method output_type
+	66, // [66:88] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_nomad_v1_kv_proto_init() }
@@ -5533,6 +5639,8 @@ func file_nomad_v1_kv_proto_init() {
 		(*SingleCall_Put)(nil),
 		(*SingleCall_Delete)(nil),
 		(*SingleCall_Incr)(nil),
+		(*SingleCall_Txn)(nil),
+		(*SingleCall_Snapshot)(nil),
 	}
 	file_nomad_v1_kv_proto_msgTypes[23].OneofWrappers = []any{
 		(*SingleResult_Get)(nil),
@@ -5540,6 +5648,8 @@ func file_nomad_v1_kv_proto_init() {
 		(*SingleResult_Delete)(nil),
 		(*SingleResult_Incr)(nil),
 		(*SingleResult_Error)(nil),
+		(*SingleResult_Txn)(nil),
+		(*SingleResult_Snapshot)(nil),
 	}
 	file_nomad_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
 		(*Read_Key)(nil),

@@ -94,8 +94,8 @@ type KvClient interface {
 	Expire(ctx context.Context, in *ExpireRequest, opts ...grpc.CallOption) (*ExpireResponse, error)
 	// Writes and deletes many keys of any kind, not atomically.
 	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*BatchResponse, error)
-	// Carries many independent single-key calls, and streams their results as they end.
-	Multiplex(ctx context.Context, in *MultiplexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[MultiplexResponse], error)
+	// Carries many independent calls, and streams their results as they end.
+	Multiplex(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[MultiplexRequest, MultiplexResponse], error)
 	// Counts the keys of a range.
 	Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error)
 	// Deletes all keys with a prefix, not atomically.
@@ -212,24 +212,18 @@ func (c *kvClient) Batch(ctx context.Context, in *BatchRequest, opts ...grpc.Cal
 	return out, nil
 }
 
-func (c *kvClient) Multiplex(ctx context.Context, in *MultiplexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[MultiplexResponse], error) {
+func (c *kvClient) Multiplex(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[MultiplexRequest, MultiplexResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[0], Kv_Multiplex_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	x := &grpc.GenericClientStream[MultiplexRequest, MultiplexResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Kv_MultiplexClient = grpc.ServerStreamingClient[MultiplexResponse]
+type Kv_MultiplexClient = grpc.BidiStreamingClient[MultiplexRequest, MultiplexResponse]
 
 func (c *kvClient) Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -419,8 +413,8 @@ type KvServer interface {
 	Expire(context.Context, *ExpireRequest) (*ExpireResponse, error)
 	// Writes and deletes many keys of any kind, not atomically.
 	Batch(context.Context, *BatchRequest) (*BatchResponse, error)
-	// Carries many independent single-key calls, and streams their results as they end.
-	Multiplex(*MultiplexRequest, grpc.ServerStreamingServer[MultiplexResponse]) error
+	// Carries many independent calls, and streams their results as they end.
+	Multiplex(grpc.BidiStreamingServer[MultiplexRequest, MultiplexResponse]) error
 	// Counts the keys of a range.
 	Count(context.Context, *CountRequest) (*CountResponse, error)
 	// Deletes all keys with a prefix, not atomically.
@@ -481,7 +475,7 @@ func (UnimplementedKvServer) Expire(context.Context, *ExpireRequest) (*ExpireRes
 func (UnimplementedKvServer) Batch(context.Context, *BatchRequest) (*BatchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Batch not implemented")
 }
-func (UnimplementedKvServer) Multiplex(*MultiplexRequest, grpc.ServerStreamingServer[MultiplexResponse]) error {
+func (UnimplementedKvServer) Multiplex(grpc.BidiStreamingServer[MultiplexRequest, MultiplexResponse]) error {
 	return status.Error(codes.Unimplemented, "method Multiplex not implemented")
 }
 func (UnimplementedKvServer) Count(context.Context, *CountRequest) (*CountResponse, error) {
@@ -689,15 +683,11 @@ func _Kv_Batch_Handler(srv interface{}, ctx context.Context, dec func(interface{
 }
 
 func _Kv_Multiplex_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(MultiplexRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(KvServer).Multiplex(m, &grpc.GenericServerStream[MultiplexRequest, MultiplexResponse]{ServerStream: stream})
+	return srv.(KvServer).Multiplex(&grpc.GenericServerStream[MultiplexRequest, MultiplexResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Kv_MultiplexServer = grpc.ServerStreamingServer[MultiplexResponse]
+type Kv_MultiplexServer = grpc.BidiStreamingServer[MultiplexRequest, MultiplexResponse]
 
 func _Kv_Count_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CountRequest)
@@ -986,6 +976,7 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "Multiplex",
 			Handler:       _Kv_Multiplex_Handler,
 			ServerStreams: true,
+			ClientStreams: true,
 		},
 		{
 			StreamName:    "Range",

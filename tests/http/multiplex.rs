@@ -5,9 +5,12 @@ use base64::prelude::BASE64_STANDARD_NO_PAD;
 use nodenomad_api::proto::single_call::Request;
 use nodenomad_api::proto::single_result::Result as Outcome;
 use nodenomad_api::proto::{self, LeaderHint, MultiplexRequest, MultiplexResponse, SingleCall};
-use nodenomad_http::MULTIPLEXED_CALLS_MAX;
+use nodenomad_http::{MULTIPLEX_IDLE_TIMEOUT, MULTIPLEX_PENDING_MAX, MULTIPLEXED_CALLS_MAX};
 use nodenomad_model::data::key::Key;
 use prost::Message;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use crate::support::grpc::{Messages, Status, frame};
 use crate::support::process::commands::succeeds;
@@ -33,7 +36,8 @@ async fn start(http: &Http, calls: Vec<SingleCall>) -> Messages<MultiplexRespons
 async fn multiplex(http: &Http, requests: Vec<Request>) -> Result<(Vec<Outcome>, Vec<LeaderHint>), Status> {
     let count = requests.len() as u32;
     let responses = start(http, requests.into_iter().map(single).collect()).await.collect().await?;
-    let hints: Vec<LeaderHint> = responses.iter().flat_map(|response| response.leaders.clone()).collect();
+    let mut hints: Vec<LeaderHint> = responses.iter().flat_map(|response| response.leaders.clone()).collect();
+    hints.dedup();
     let mut results: Vec<_> = responses.into_iter().flat_map(|response| response.results).collect();
     results.sort_by_key(|result| result.index);
     assert!(results.iter().map(|result| result.index).eq(0..count), "{results:?}");
@@ -46,6 +50,50 @@ async fn multiplex(http: &Http, requests: Vec<Request>) -> Result<(Vec<Outcome>,
         assert!(expected, "the status does not match the result: {result:?}");
     }
     Ok((results.into_iter().map(|result| result.result.unwrap()).collect(), hints))
+}
+
+/// A lasting stream in a chunked HTTP/1.1 request.
+struct Lasting(BufReader<TcpStream>);
+
+impl Lasting {
+    async fn open(http: &Http) -> Lasting {
+        let mut stream = Lasting(BufReader::new(TcpStream::connect(http.address).await.unwrap()));
+        let head = http.head_text("POST", "/nomad.v1.Kv/Multiplex");
+        let head = format!("{head}content-type: application/grpc\r\ntransfer-encoding: chunked\r\n\r\n");
+        stream.0.write_all(head.as_bytes()).await.unwrap();
+        assert_eq!(stream.line().await, "HTTP/1.1 200 OK");
+        while !stream.line().await.is_empty() {}
+        stream
+    }
+
+    async fn line(&mut self) -> String {
+        let mut line = String::new();
+        assert!(self.0.read_line(&mut line).await.unwrap() > 0, "the connection has ended");
+        line.trim_end().to_owned()
+    }
+
+    /// Sends one request in chunks of at most `chunk_bytes`.
+    async fn send(&mut self, requests: Vec<Request>, chunk_bytes: usize) {
+        let framed = frame(&MultiplexRequest { calls: requests.into_iter().map(single).collect() });
+        let chunk = |part: &[u8]| [format!("{:x}\r\n", part.len()).as_bytes(), part, b"\r\n"].concat();
+        self.0.write_all(&Vec::from_iter(framed.chunks(chunk_bytes).flat_map(chunk))).await.unwrap();
+    }
+
+    /// The node sends each response as one chunk.
+    async fn receive(&mut self) -> MultiplexResponse {
+        let mut chunk = vec![0; usize::from_str_radix(&self.line().await, 16).unwrap()];
+        self.0.read_exact(&mut chunk).await.unwrap();
+        assert_eq!(self.line().await, "");
+        MultiplexResponse::decode(&chunk[5..]).unwrap()
+    }
+
+    /// Returns `None` if the node has ended the stream instead.
+    async fn call(&mut self, request: Request) -> Option<(u32, Outcome)> {
+        self.send(vec![request], 3).await;
+        let response = self.receive().await;
+        assert_eq!(response.results.len(), usize::from(!response.last), "{response:?}");
+        response.results.into_iter().next().map(|result| (result.index, result.result.unwrap()))
+    }
 }
 
 /// The code of each error, and `ok` for each success.
@@ -131,7 +179,8 @@ async fn calls_have_their_own_results_and_share_write_ids_with_unary_calls() {
     // Two such values in one response could exceed a client's limit.
     http.put("/v1/kv?key=large").body(vec![b'v'; 100_000]).await.ok();
     let responses = start(&http, vec![single(get("large")); 3]).await.collect().await.unwrap();
-    assert_eq!(responses.iter().map(|response| response.results.len()).collect::<Vec<_>>(), [1, 1, 1]);
+    let shapes = Vec::from_iter(responses.iter().map(|response| (response.results.len(), response.last)));
+    assert_eq!(shapes, [(1, false), (1, false), (1, false), (0, true)]);
 
     multiplex(&http, Vec::new()).await.unwrap_err().expect(3, "invalid");
     multiplex(&http, vec![put("many"); MULTIPLEXED_CALLS_MAX + 1]).await.unwrap_err().expect(8, "too_large");
@@ -168,6 +217,93 @@ async fn each_call_needs_its_permission_a_valid_token_and_a_share_of_the_rate() 
 
     succeeds(&cluster, "cert revoke ann --yes");
     eventually("the token is revoked", async || is_refused(&ann).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_takes_two_calls_of_a_lasting_stream() {
+    let cluster = Cluster::single();
+    succeeds(&cluster, "role add shop read:shop/ write:shop/");
+    succeeds(&cluster, "user add ann --role shop");
+    let ann = Http::user(&cluster, 0, "ann").await;
+    let mut stream = Lasting::open(&ann).await;
+    let begin = |reading: &'static str, get: &'static str| {
+        let range = proto::KeyRange {
+            start: reading.into(),
+            end: format!("{reading}\0").into(),
+            ..Default::default()
+        };
+        Request::Snapshot(proto::SnapshotRequest {
+            reading: vec![range],
+            get: get.into(),
+            ..Default::default()
+        })
+    };
+    let commit = |at| {
+        let put = proto::operation::Kind::Put(proto::PutOperation { value: "2".into(), ttl_ms: 0 });
+        Request::Txn(proto::TxnRequest {
+            at,
+            reads: vec![proto::Read { what: Some(proto::read::What::Key("shop/a".into())) }],
+            then: vec![proto::Operation { key: "shop/a".into(), kind: Some(put) }],
+            ..Default::default()
+        })
+    };
+    assert!(matches!(stream.call(put("shop/a")).await, Some((0, Outcome::Put(_)))));
+    let Some((1, Outcome::Snapshot(first))) = stream.call(begin("shop/a", "shop/a")).await else { panic!() };
+    assert_eq!(first.got.unwrap().row.unwrap().value, "1");
+    assert!(matches!(stream.call(commit(first.at)).await, Some((2, Outcome::Txn(txn))) if txn.done));
+    assert_eq!(codes(&[stream.call(commit(first.at)).await.unwrap().1]), ["conflict"]);
+    assert_eq!(ann.get("/v1/kv?key=shop/a").await.expect(200).text(), "2");
+
+    let Some((_, Outcome::Snapshot(missing))) = stream.call(begin("shop/b", "shop/b")).await else {
+        panic!()
+    };
+    assert_eq!(missing.got, Some(proto::GetResponse::default()));
+    let Some((_, Outcome::Snapshot(refused))) = stream.call(begin("shop/a", "secret")).await else {
+        panic!()
+    };
+    assert!(refused.at > first.at && refused.got.is_none(), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_ends_with_its_token_and_executes_no_call_without_a_result() {
+    let cluster = Cluster::single();
+    succeeds(&cluster, "user add ann --role writer");
+    let (admin, ann) = (Http::admin(&cluster, 0).await, Http::user(&cluster, 0, "ann").await);
+    let mut stream = Lasting::open(&ann).await;
+    let incr = Request::Incr(proto::IncrRequest { key: "n".into(), by: 1, ..Default::default() });
+
+    // The node pauses its reading, and refuses none of these calls.
+    let requests = 2 * MULTIPLEX_PENDING_MAX / MULTIPLEXED_CALLS_MAX;
+    for _ in 0..requests {
+        stream.send(vec![incr.clone(); MULTIPLEXED_CALLS_MAX], 1000).await;
+    }
+    let mut results = Vec::new();
+    while results.len() < 2 * MULTIPLEX_PENDING_MAX {
+        results.extend(stream.receive().await.results);
+    }
+    results.sort_by_key(|result| result.index);
+    assert!(results.iter().zip(0..).all(|(result, index)| (result.index, result.status) == (index, 0)));
+
+    let mut applied = results.len();
+    succeeds(&cluster, "cert revoke ann --yes");
+    eventually("the stream has ended", async || {
+        let result = stream.call(incr.clone()).await;
+        applied += usize::from(matches!(result, Some((_, Outcome::Incr(_)))));
+        result.is_none()
+    })
+    .await;
+    assert_eq!(admin.get("/v1/kv?key=n").await.expect(200).text(), applied.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn an_idle_stream_ends_in_order() {
+    let cluster = Cluster::single();
+    let mut stream = Lasting::open(&Http::admin(&cluster, 0).await).await;
+    let began = Instant::now();
+    stream.call(put("a")).await.unwrap();
+    assert!(stream.receive().await.last && began.elapsed() >= MULTIPLEX_IDLE_TIMEOUT);
+    assert_eq!(stream.line().await, "0");
 }
 
 #[tokio::test(flavor = "multi_thread")]

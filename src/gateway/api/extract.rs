@@ -173,14 +173,8 @@ pub(super) async fn receive(
         if bytes > max_bytes {
             return Err(too_large(max_bytes));
         }
-        if let Some(memory) = memory
-            && let Err(exhausted) = memory.try_grow(bytes)
-        {
-            let _permits = match &queue {
-                Some(queue) => Some(queue.enter().ok_or_else(|| no_memory(bytes, exhausted))?),
-                None => None,
-            };
-            reserve(memory, bytes).await?;
+        if let Some(memory) = memory {
+            reserve_upload(memory, queue.as_deref(), bytes).await?;
         }
         received.reserve(bytes - received.len());
         received.extend_from_slice(&data);
@@ -191,15 +185,28 @@ pub(super) async fn receive(
         data = match timeout_at(began + allowed, body.frame()).await {
             Ok(None) => return Ok(received.freeze()),
             Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
-            Ok(Some(Err(error))) => {
-                return Err(Problem::invalid("the request body is incomplete").because(error));
-            }
+            Ok(Some(Err(error))) => return Err(incomplete(error)),
             Err(_) => {
                 return Err(Problem::new(Code::RequestTimeout, "the request body arrives too slowly")
                     .because(format!("{} bytes arrived in {} s", received.len(), allowed.as_secs())));
             }
         };
     }
+}
+
+/// Like [`reserve`], for a body that has not been received yet.
+pub(super) async fn reserve_upload(
+    memory: &Reservation,
+    queue: Option<&UploadQueue>,
+    bytes: usize,
+) -> Result<(), Problem> {
+    let Err(exhausted) = memory.try_grow(bytes) else { return Ok(()) };
+    let _permits = queue.map(|queue| queue.enter().ok_or_else(|| no_memory(bytes, exhausted))).transpose()?;
+    reserve(memory, bytes).await
+}
+
+pub(super) fn incomplete(error: axum::Error) -> Problem {
+    Problem::invalid("the request body is incomplete").because(error)
 }
 
 pub(super) fn too_large(max_bytes: usize) -> Problem {

@@ -18,12 +18,12 @@ use axum::routing::{MethodRouter, post};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use bytes::{BufMut, Bytes};
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use nodenomad_client::TRANSACTION_KEYS_MAX;
 use prost::Message;
-use prost::encoding::{DecodeContext, decode_key, skip_field};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::call::Call;
@@ -42,11 +42,16 @@ pub const LEADER_HINTS: HeaderName = HeaderName::from_static("nomad-leader-hints
 const LEADER: HeaderName = HeaderName::from_static("nomad-leader-bin");
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// A message starts with a compression flag and its length.
-const PREFIX_BYTES: usize = 5;
-/// The maximum number of top-level fields in a request. The largest transaction fits.
+pub(super) const PREFIX_BYTES: usize = 5;
+/// The maximum number of fields in a request. The largest transaction fits.
 const FIELDS_MAX: usize = TRANSACTION_KEYS_MAX + 16;
 /// The memory that a decoded field takes, although it may have only two bytes on the wire.
 const FIELD_BYTES: usize = 128;
+/// The fields of a message up to this size need no reservation, because it has fewer fields than bytes.
+pub(super) const SHORT_MAX_BYTES: usize = FREE_BYTES / FIELD_BYTES;
+
+/// For each level of nesting, the numbers of the fields whose own fields count toward [`FIELDS_MAX`] and the budget.
+pub type NestedLists = &'static [&'static [u32]];
 
 /// The messages of a streaming response. An error ends the stream.
 pub type Messages<R> = BoxStream<'static, Result<R, Problem>>;
@@ -62,27 +67,15 @@ struct RichStatus {
     details: Vec<prost_types::Any>,
 }
 
-/// An encoded message, and what must be kept until it has been sent.
-struct Guarded<G> {
-    framed: Bytes,
-    _guard: G,
-}
-
-impl<G> AsRef<[u8]> for Guarded<G> {
-    fn as_ref(&self) -> &[u8] {
-        &self.framed
-    }
-}
-
 /// The compression of a call's messages in one direction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Encoding {
+pub(super) enum Encoding {
     Identity,
     Gzip,
 }
 
 impl Encoding {
-    fn of_request(headers: &HeaderMap) -> Encoding {
+    pub(super) fn of_request(headers: &HeaderMap) -> Encoding {
         if headers.get(GRPC_ENCODING).is_some_and(|name| name == "gzip") {
             Encoding::Gzip
         } else {
@@ -90,7 +83,7 @@ impl Encoding {
         }
     }
 
-    fn of_responses(headers: &HeaderMap) -> Encoding {
+    pub(super) fn of_responses(headers: &HeaderMap) -> Encoding {
         let excludes_gzip = || {
             headers.contains_key(GRPC_ACCEPT_ENCODING)
                 && elements(headers, GRPC_ACCEPT_ENCODING).all(|name| name != "gzip")
@@ -102,7 +95,7 @@ impl Encoding {
     }
 
     /// Compresses a framed message, if that is worth the time and makes it smaller.
-    fn apply(self, framed: Bytes) -> Bytes {
+    pub(super) fn apply(self, framed: Bytes) -> Bytes {
         let message = &framed[PREFIX_BYTES..];
         if self == Encoding::Identity || !gzip::is_worthwhile(message.len()) {
             return framed;
@@ -114,7 +107,7 @@ impl Encoding {
         [&[1][..], &(compressed.len() as u32).to_be_bytes()[..], &compressed[..]].concat().into()
     }
 
-    fn response(self, body: Body) -> Response {
+    pub(super) fn response(self, body: Body) -> Response {
         let mut response = response(body);
         if self == Encoding::Gzip {
             response.headers_mut().insert(GRPC_ENCODING, HeaderValue::from_static("gzip"));
@@ -178,36 +171,22 @@ where
         let encoding = Encoding::of_responses(request.headers());
         let message = read_message(&call, request, BODY_DEFAULT_MAX_BYTES).await?;
         let messages = method(call.clone(), message).await?;
-        let frames = stream::unfold(Some((messages, call)), move |state| async move {
-            let (mut messages, call) = state?;
-            let trailers = match messages.next().await {
-                Some(Ok(message)) => {
-                    return Some((Frame::data(encoding.apply(encode(&message))), Some((messages, call))));
-                }
-                Some(Err(problem)) => failure(&problem, call.request_id(), call.client().seen().0),
-                None => success(),
-            };
-            Some((Frame::trailers(trailers), None))
-        });
+        let frames = frames(call, messages.map_ok(move |message| encoding.apply(encode(&message))).boxed());
         Ok::<_, Problem>(encoding.response(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))
     })
 }
 
-/// Serves a method whose stream cannot fail. Each response comes with a guard, which is dropped once it has been sent.
-pub async fn serve_guarded<Q, R, G, M>(call: Call, request: Request, method: M) -> Result<Response, Problem>
-where
-    Q: Message + Default + 'static,
-    R: Message + 'static,
-    G: Send + 'static,
-    M: FnOnce(Call, Q) -> Result<BoxStream<'static, (R, G)>, Problem> + 'static,
-{
-    let encoding = Encoding::of_responses(request.headers());
-    let message = read_message(&call, request, BODY_DEFAULT_MAX_BYTES).await?;
-    let data = method(call, message)?.map(move |(message, guard)| {
-        Frame::data(Bytes::from_owner(Guarded { framed: encoding.apply(encode(&message)), _guard: guard }))
-    });
-    let frames = data.chain(stream::iter([Frame::trailers(success())]));
-    Ok(encoding.response(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))
+/// Ends a stream of framed messages with the trailers of its status.
+pub(super) fn frames(call: Call, messages: Messages<Bytes>) -> impl Stream<Item = Frame<Bytes>> {
+    stream::unfold(Some((messages, call)), |state| async move {
+        let (mut messages, call) = state?;
+        let trailers = match messages.next().await {
+            Some(Ok(framed)) => return Some((Frame::data(framed), Some((messages, call)))),
+            Some(Err(problem)) => failure(&problem, call.request_id(), call.client().seen().0),
+            None => success(),
+        };
+        Some((Frame::trailers(trailers), None))
+    })
 }
 
 /// The trailers of a failed call.
@@ -237,7 +216,7 @@ fn success() -> HeaderMap {
     HeaderMap::from_iter([(tonic::Status::GRPC_STATUS, HeaderValue::from_static("0"))])
 }
 
-fn encode(message: &impl Message) -> Bytes {
+pub(super) fn encode<M: Message>(message: &M) -> Bytes {
     let length = message.encoded_len();
     let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
     frame.put_u8(0);
@@ -251,17 +230,31 @@ async fn read_message<Q: Message + Default>(
     mut request: Request,
     max_bytes: usize,
 ) -> Result<Q, Problem> {
-    let content_type = request.headers().get(CONTENT_TYPE);
-    if content_type.is_none_or(|name| name != CONTENT_TYPE_GRPC && name != "application/grpc+proto") {
-        return Err(Problem::new(Code::UnsupportedMediaType, "this endpoint serves only gRPC with protobuf"));
-    }
+    check_content_type(request.headers())?;
     let encoding = Encoding::of_request(request.headers());
     let body = receive(&mut request, max_bytes, Some(call.body_memory()), &framed_length).await?;
-    let (message, is_compressed) = unframe(body, encoding)?;
+    decode(call, body, encoding, max_bytes, &[]).await
+}
+
+pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
+    match headers.get(CONTENT_TYPE) {
+        Some(name) if name == CONTENT_TYPE_GRPC || name == "application/grpc+proto" => Ok(()),
+        _ => Err(Problem::new(Code::UnsupportedMediaType, "this endpoint serves only gRPC with protobuf")),
+    }
+}
+
+/// Decodes one framed message, and charges its memory to `call`.
+pub(super) async fn decode<Q: Message + Default>(
+    call: &Call,
+    framed: Bytes,
+    encoding: Encoding,
+    max_bytes: usize,
+    nested: NestedLists,
+) -> Result<Q, Problem> {
+    let (message, is_compressed) = unframe(framed, encoding)?;
     let message = if is_compressed { Box::pin(decompress(call, message, max_bytes)).await? } else { message };
-    // The fields of a short message need no reservation, because it has fewer fields than bytes.
-    if message.len() > FREE_BYTES / FIELD_BYTES {
-        reserve(call.decompression_memory(), count_fields(&message)? * FIELD_BYTES).await?;
+    if message.len() > SHORT_MAX_BYTES {
+        reserve(call.decompression_memory(), count_fields(&message, nested)? * FIELD_BYTES).await?;
     }
     Q::decode(message).map_err(malformed)
 }
@@ -288,7 +281,7 @@ async fn decompress(call: &Call, compressed: Bytes, max_bytes: usize) -> Result<
 }
 
 /// The length of the first message with its prefix.
-fn framed_length(body: &[u8]) -> Option<usize> {
+pub(super) fn framed_length(body: &[u8]) -> Option<usize> {
     let [_, length @ ..] = *body.first_chunk::<PREFIX_BYTES>()?;
     Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
 }
@@ -310,13 +303,21 @@ fn malformed(cause: impl std::fmt::Display) -> Problem {
     Problem::invalid("malformed gRPC request").because(cause)
 }
 
-fn count_fields(mut rest: &[u8]) -> Result<usize, Problem> {
+fn count_fields(mut rest: &[u8], nested: NestedLists) -> Result<usize, Problem> {
     let mut fields = 0;
     while !rest.is_empty() {
-        let skipped = decode_key(&mut rest)
-            .and_then(|(tag, kind)| skip_field(kind, tag, &mut rest, DecodeContext::default()));
-        skipped.map_err(malformed)?;
+        let (tag, kind) = decode_key(&mut rest).map_err(malformed)?;
+        let start = rest;
+        skip_field(kind, tag, &mut rest, DecodeContext::default()).map_err(malformed)?;
         fields += 1;
+        if let [tags, deeper @ ..] = nested
+            && kind == WireType::LengthDelimited
+            && tags.contains(&tag)
+        {
+            let mut inner = &start[..start.len() - rest.len()];
+            decode_varint(&mut inner).map_err(malformed)?;
+            fields += count_fields(inner, deeper)?;
+        }
         if fields > FIELDS_MAX {
             return Err(Problem::new(
                 Code::TooLarge,
@@ -330,14 +331,15 @@ fn count_fields(mut rest: &[u8]) -> Result<usize, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{Operation, TxnRequest};
+    use crate::proto::{MultiplexRequest, Operation, SingleCall, TxnRequest, single_call};
 
     #[test]
     fn a_request_is_exactly_one_bounded_message() {
         let request =
             |operations| TxnRequest { then: vec![Operation::default(); operations], ..Default::default() };
         let framed = encode(&request(FIELDS_MAX));
-        let read = |body: &[u8]| count_fields(&unframe(Bytes::copy_from_slice(body), Encoding::Identity)?.0);
+        let read =
+            |body: &[u8]| count_fields(&unframe(Bytes::copy_from_slice(body), Encoding::Identity)?.0, &[]);
         assert_eq!(read(&framed).unwrap(), FIELDS_MAX);
         let code = |body: &[u8]| read(body).unwrap_err().code;
         assert_eq!(code(&encode(&request(FIELDS_MAX + 1))), Code::TooLarge);
@@ -345,5 +347,14 @@ mod tests {
         assert_eq!(code(&[0; 10]), Code::Invalid);
         assert_eq!(code(&[]), Code::Invalid);
         assert_eq!(code(&[1, 0, 0, 0, 0]), Code::UnsupportedMediaType);
+    }
+
+    #[test]
+    fn the_lists_of_nested_messages_count_too() {
+        let txn = TxnRequest { then: vec![Operation::default(); 10], ..Default::default() };
+        let call = SingleCall { request: Some(single_call::Request::Txn(txn)), timeout_ms: 1 };
+        let request = MultiplexRequest { calls: vec![call; 3] }.encode_to_vec();
+        assert_eq!(count_fields(&request, &[]).unwrap(), 3);
+        assert_eq!(count_fields(&request, &[&[1], &[6]]).unwrap(), 3 * (1 + 2 + 10));
     }
 }

@@ -31,6 +31,7 @@ mod undo;
 pub mod etag;
 pub mod gzip;
 pub mod grpc;
+pub mod grpc_stream;
 pub mod data;
 
 pub use call::Call;

@@ -25,7 +25,7 @@ use super::cookie;
 use super::options::HttpOptions;
 use super::origin::{Origin, Transport};
 use nodenomad_api::call::Via;
-use nodenomad_api::{Code, Problem};
+use nodenomad_api::{Call, Code, Problem};
 use nodenomad_gateway::{AuthError, Caller, Host};
 use nodenomad_net::identity::UserToken;
 use nodenomad_net::listener::socket_owner;
@@ -111,6 +111,15 @@ pub async fn authenticate(
             Ok((host.anonymous(origin.client, peer.transport.local, Some(guest)).await, Via::Guest))
         }
         None => Err(Problem::new(Code::Unauthenticated, "the request has no credential")),
+    }
+}
+
+/// Whether the credential with which a lasting stream was opened is still valid.
+pub fn still_accepts(call: &Call) -> bool {
+    match call.via() {
+        Via::Token => call.host().still_accepts(call.caller()),
+        Via::Certificate | Via::Cookie => call.caller().is_authenticated(),
+        Via::Guest | Via::Insecure => true,
     }
 }
 

@@ -55,6 +55,7 @@ const FEATURES: &[&str] = &[
     "gzip",
     "incr_ttl",
     "multiplex",
+    "multiplex_stream",
     "previous_values",
     "skip_renewal",
 ];
@@ -225,7 +226,7 @@ async fn delete_prefix(
     })
 }
 
-async fn txn(call: Call, request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
+pub async fn txn(call: Call, request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
     write::txn(&call, request).await
 }
 
@@ -236,7 +237,23 @@ async fn update_collection(
     collections::update(&call, request, None).await
 }
 
-async fn snapshot(call: Call, request: proto::SnapshotRequest) -> Result<proto::SnapshotResponse, Problem> {
+pub async fn snapshot(
+    call: Call,
+    mut request: proto::SnapshotRequest,
+) -> Result<proto::SnapshotResponse, Problem> {
+    let key = std::mem::take(&mut request.get);
+    let mut response = choose_snapshot(call.clone(), request).await?;
+    if !key.is_empty() && response.at != 0 {
+        // After a failure, the client reads the key itself. An error here would lose the ticket of its turn.
+        response.got = get(call, proto::GetRequest { key, at: response.at, ..Default::default() }).await.ok();
+    }
+    Ok(response)
+}
+
+async fn choose_snapshot(
+    call: Call,
+    request: proto::SnapshotRequest,
+) -> Result<proto::SnapshotResponse, Problem> {
     const FAILED: &str = "cannot take a snapshot";
     let ranges = convert::ranges(&request.ranges)?;
     let reading = convert::ranges(&request.reading)?;

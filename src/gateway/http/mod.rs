@@ -47,7 +47,7 @@ use std::sync::Arc;
 use nodenomad_gateway::Host;
 
 pub use admission::ANONYMOUS_REQUESTS_MAX;
-pub use multiplex::MULTIPLEXED_CALLS_MAX;
+pub use multiplex::{MULTIPLEX_IDLE_TIMEOUT, MULTIPLEX_PENDING_MAX, MULTIPLEXED_CALLS_MAX};
 pub use openapi::description;
 pub use options::HttpOptions;
 pub use pipeline::REQUEST_ID_MAX_BYTES;

@@ -4,7 +4,10 @@ use nodenomad_api::data::{batch, collections, idempotent, read};
 use nodenomad_api::{call, etag, extract, gzip, upload_queue};
 use nodenomad_gateway::changes;
 use nodenomad_gateway::ticket::TICKET_LIFETIME;
-use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, MULTIPLEXED_CALLS_MAX, connection, rest, sending};
+use nodenomad_http::{
+    ANONYMOUS_REQUESTS_MAX, MULTIPLEX_IDLE_TIMEOUT, MULTIPLEX_PENDING_MAX, MULTIPLEXED_CALLS_MAX, connection,
+    rest, sending,
+};
 
 use super::{NO_TEST, Row, bytes, duration};
 
@@ -112,6 +115,18 @@ fn requests() -> Vec<Row> {
             MULTIPLEXED_CALLS_MAX.to_string(),
             "the error `too_large`",
             "http::multiplex::calls_have_their_own_results_and_share_write_ids_with_unary_calls",
+        ),
+        (
+            "calls of a `Multiplex` stream whose results have not been sent",
+            MULTIPLEX_PENDING_MAX.to_string(),
+            "the node stops reading the stream",
+            "http::multiplex::a_stream_ends_with_its_token_and_executes_no_call_without_a_result",
+        ),
+        (
+            "time of a `Multiplex` stream without a call",
+            duration(MULTIPLEX_IDLE_TIMEOUT),
+            "the node ends the stream",
+            "http::multiplex::an_idle_stream_ends_in_order",
         ),
         (
             "elements in a page of a collection; size of a page",

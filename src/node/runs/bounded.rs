@@ -15,6 +15,7 @@ use super::error::RunError;
 use super::filter::KeyHash;
 use super::format::{Outline, Section};
 use super::lazy::LazyVersion;
+use super::lookup::Finger;
 use super::run::{ReadMode, Run};
 
 /// The rows of a run that are within a key range. Clones share the run.
@@ -57,16 +58,32 @@ pub fn get_lazy<'a>(
     at: Timestamp,
     mode: ReadMode,
 ) -> Result<Option<LazyVersion<'static>>, RunError> {
-    let hash = KeyHash::of(key.as_bytes());
-    for BoundedRun { run, bounds } in stack {
-        if bounds.contains(key)
-            && run.description().stamp_min.is_some_and(|oldest| oldest <= at.0)
-            && let Some(version) = run.get(key.as_bytes(), hash, at, mode)?
-        {
-            return Ok(Some(version));
+    Finger::default().get_lazy(stack, key, at, mode)
+}
+
+impl Finger {
+    /// Like [`get_lazy`], but cheaper if the key is near the previous one.
+    ///
+    /// # Errors
+    /// Those of [`get`].
+    pub fn get_lazy<'a>(
+        &mut self,
+        stack: impl IntoIterator<Item = &'a BoundedRun>,
+        key: &Key,
+        at: Timestamp,
+        mode: ReadMode,
+    ) -> Result<Option<LazyVersion<'static>>, RunError> {
+        let hash = KeyHash::of(key.as_bytes());
+        for BoundedRun { run, bounds } in stack {
+            if bounds.contains(key)
+                && run.description().stamp_min.is_some_and(|oldest| oldest <= at.0)
+                && let Some(version) = run.get(key.as_bytes(), hash, at, mode, self)?
+            {
+                return Ok(Some(version));
+            }
         }
+        Ok(None)
     }
-    Ok(None)
 }
 
 impl BoundedRun {

@@ -1,5 +1,7 @@
 //! Point lookups in one run: a Bloom filter, and then a binary search of the root, an index and a data block.
 //!
+//! A [`Finger`] keeps the data block of the previous lookup, so that keys in ascending order skip all other steps.
+//!
 //! These lookups ignore key bounds, so they are not public (see `bounded`).
 
 use std::cmp::Reverse;
@@ -7,12 +9,31 @@ use std::sync::Arc;
 
 use nodenomad_model::clock::time::Timestamp;
 
+use super::block::Block;
+use super::cache::RunId;
 use super::error::RunError;
 use super::filter::KeyHash;
 use super::format::Section;
 use super::lazy::LazyVersion;
 use super::row::{Row, SortKey};
 use super::run::{ReadMode, Run};
+
+/// The data block that a series of lookups has read last, with the ID of its run. The runs must share one cache.
+#[derive(Default)]
+pub struct Finger(Option<(RunId, Block)>);
+
+impl Finger {
+    /// The kept block, if it is the one that would have the newest version of `key` in `run`.
+    fn block_for(&self, run: &Run, key: &[u8]) -> Option<&Block> {
+        let (_, block) = self.0.as_ref().filter(|(id, _)| *id == run.id)?;
+        (block.row(0).key <= key && key <= block.last_row().key).then_some(block)
+    }
+}
+
+fn version_in_block(block: &Block, target: SortKey<'_>) -> Option<LazyVersion<'static>> {
+    let row = block.row(block.seek(target));
+    (row.key == target.0).then(|| row.to_version().into())
+}
 
 impl Run {
     /// The newest version of `key` at or below `at`.
@@ -22,19 +43,25 @@ impl Run {
         hash: KeyHash,
         at: Timestamp,
         mode: ReadMode,
+        finger: &mut Finger,
     ) -> Result<Option<LazyVersion<'static>>, RunError> {
         let any_version = (key, Reverse(Timestamp::MAX));
-        let Some(group) = self.group_of(Section::Newest, any_version) else { return Ok(None) };
-        if !self.may_contain(group, hash, mode)? {
-            return Ok(None);
-        }
-        let newest = self.version_in(group, any_version, mode)?;
+        let newest = match finger.block_for(self, key) {
+            Some(block) => version_in_block(block, any_version),
+            None => {
+                let Some(group) = self.group_of(Section::Newest, any_version) else { return Ok(None) };
+                if !self.may_contain(group, hash, mode)? {
+                    return Ok(None);
+                }
+                self.version_in(group, any_version, mode, finger)?
+            }
+        };
         if newest.as_ref().is_none_or(|newest| newest.head().stamp <= at) {
             return Ok(newest);
         }
         let target = (key, Reverse(at));
         let Some(group) = self.group_of(Section::Older, target) else { return Ok(None) };
-        self.version_in(group, target, mode)
+        self.version_in(group, target, mode, &mut Finger::default())
     }
 
     /// The root's entry for the first group that has a row at or after `target`.
@@ -49,6 +76,7 @@ impl Run {
         group: Row<'_>,
         target: SortKey<'_>,
         mode: ReadMode,
+        finger: &mut Finger,
     ) -> Result<Option<LazyVersion<'static>>, RunError> {
         let index = self.index_block(group, mode)?;
         let position = index.seek(target);
@@ -56,8 +84,7 @@ impl Run {
         if let Some(version) = LazyVersion::outlined(self, &index, position, mode) {
             return Ok((entry.key == target.0).then_some(version));
         }
-        let block = self.data_block(entry, mode)?;
-        let row = block.row(block.seek(target));
-        Ok((row.key == target.0).then(|| row.to_version().into()))
+        let (_, block) = finger.0.insert((self.id, self.data_block(entry, mode)?));
+        Ok(version_in_block(block, target))
     }
 }

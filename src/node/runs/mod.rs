@@ -10,6 +10,7 @@
 //! | restrict it to a key range | [`BoundedRun`] |
 //! | read a stack | [`get`], [`Merge`] |
 //! | pass over large values | [`get_lazy`], [`Merge::next_lazy`] |
+//! | look up many keys in order | [`Finger`] |
 //! | copy or scrub a file | [`RunStream`], [`HashCheck`] |
 //! | read the intact blocks of a damaged run | [`SalvagedRun`] |
 //! | decide what to compact | [`policy`] |
@@ -69,6 +70,7 @@ pub use description::{RunDescription, SectionStats};
 pub use error::RunError;
 pub use format::Section;
 pub use lazy::LazyVersion;
+pub use lookup::Finger;
 pub use merge::Merge;
 pub use row::Row;
 pub use run::{ReadContext, ReadMode, Run, RunSource};

@@ -53,7 +53,7 @@ pub enum ReadMode {
 
 /// An open run. Dropping it closes its descriptor.
 pub struct Run {
-    id: RunId,
+    pub(crate) id: RunId,
     source: RunSource,
     description: RunDescription,
     /// Indexed by [`Section`].

@@ -19,6 +19,7 @@ use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::planted_bug;
+use nodenomad_runs::Finger;
 use prost::Message;
 
 use super::engine::EngineError;
@@ -63,6 +64,7 @@ struct WriteBuffer<'a> {
     shared: &'a Shared,
     written: Vec<(Key, Version)>,
     index: RefCell<NewestRowIndex>,
+    finger: RefCell<Finger>,
     /// Maps the position of a version in `written` to the timestamp of its entry, if that is above its own.
     late: BTreeMap<usize, Timestamp>,
     holders: Vec<(Key, Option<LockHolder>)>,
@@ -237,6 +239,7 @@ impl WriteBuffer<'_> {
             shared,
             written: Vec::new(),
             index: RefCell::default(),
+            finger: RefCell::default(),
             late: BTreeMap::new(),
             holders: Vec::new(),
             has_new_bounds: false,
@@ -385,7 +388,7 @@ impl WriteBuffer<'_> {
             }
             view.snapshot.clone()
         };
-        self.shared.read_for_apply(&snapshot, key, projection)
+        self.shared.read_for_apply(&snapshot, &mut self.finger.borrow_mut(), key, projection)
     }
 }
 

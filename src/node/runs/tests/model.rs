@@ -102,8 +102,10 @@ fn check_description(run: &BoundedRun, model: &Model) {
 
 fn check_reads(stack: &[BoundedRun], model: &Model, rng: &Rng, seed: u64) {
     let mode = || pick(rng, &[ReadMode::Cached, ReadMode::Bulk]);
-    for _ in 0..100 {
-        let key = random_key(rng);
+    let mut keys: Vec<Key> = (0..100).map(|_| random_key(rng)).collect();
+    keys[..70].sort();
+    let mut finger = Finger::default();
+    for key in keys {
         let at = Timestamp(pick(rng, &[rng.between(0, 10), rng.between(0, 60), u64::MAX]));
         let expected = model.get(&key).and_then(|versions| versions.iter().find(|one| one.stamp <= at));
         assert_eq!(
@@ -111,6 +113,9 @@ fn check_reads(stack: &[BoundedRun], model: &Model, rng: &Rng, seed: u64) {
             expected,
             "seed {seed}: {key:?} at {at:?}"
         );
+        let near = finger.get_lazy(stack, &key, at, mode()).unwrap();
+        let near = near.map(|version| version.load().unwrap().into_owned());
+        assert_eq!(near.as_ref(), expected, "seed {seed}: {key:?} at {at:?}, with a finger");
     }
     for _ in 0..10 {
         let range = random_range(rng);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_net::fault::{Bug, ExtraBug, planted};
-use nodenomad_runs::{ReadMode, Row, RunError};
+use nodenomad_runs::{Finger, ReadMode, Row, RunError};
 
 use super::builder::{BuildOptions, RunBuilder};
 use super::directory::RunDirectory;
@@ -46,6 +46,7 @@ type MemtableRow<'a> = (&'a Key, &'a VersionChain);
 /// Finds out which of the stored rows a flush replaces.
 struct ReplacementSample<'a> {
     partition: &'a Partition,
+    finger: Finger,
     /// One of this many puts is looked up.
     stride: u64,
     /// The stride of the smallest sample, and how many more lookups may wait for the disk before it applies.
@@ -153,6 +154,7 @@ impl<'a> ReplacementSample<'a> {
     ) -> Self {
         ReplacementSample {
             partition,
+            finger: Finger::default(),
             stride: *strides.start() as u64,
             stride_max: *strides.end() as u64,
             disk_lookups_left,
@@ -183,7 +185,7 @@ impl<'a> ReplacementSample<'a> {
             }
             self.sampled_puts += 1;
         }
-        let look_up = |mode| nodenomad_runs::get_lazy(self.partition.runs(), key, Timestamp::MAX, mode);
+        let mut look_up = |mode| self.finger.get_lazy(self.partition.runs(), key, Timestamp::MAX, mode);
         let stored = match look_up(ReadMode::NonBlocking) {
             Err(RunError::WouldBlock) => {
                 *self.disk_lookups_left = self.disk_lookups_left.saturating_sub(1);

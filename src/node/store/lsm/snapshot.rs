@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_runs::policy::Policy;
-use nodenomad_runs::{Direction, LazyVersion, Merge, ReadMode, RunError, Section};
+use nodenomad_runs::{Direction, Finger, LazyVersion, Merge, ReadMode, RunError, Section};
 
 use super::compaction::CompactionRules;
 use super::manifest::{Manifest, Partition, RunRef, stored_key};
@@ -175,8 +175,18 @@ impl RunSnapshot {
         key: &Key,
         at: Option<Timestamp>,
     ) -> Result<Option<LazyVersion<'static>>, EngineError> {
+        self.get_near(&mut Finger::default(), key, at)
+    }
+
+    /// Like [`RunSnapshot::get_lazy`], for one of many keys in order.
+    pub fn get_near(
+        &self,
+        finger: &mut Finger,
+        key: &Key,
+        at: Option<Timestamp>,
+    ) -> Result<Option<LazyVersion<'static>>, EngineError> {
         let stack = self.manifest().partition_of(key).runs();
-        Ok(nodenomad_runs::get_lazy(stack, key, at.unwrap_or(Timestamp::MAX), self.mode)?)
+        Ok(finger.get_lazy(stack, key, at.unwrap_or(Timestamp::MAX), self.mode)?)
     }
 
     /// The newest versions of the keys in `range`, in descending order if `reverse` is set.

@@ -11,6 +11,7 @@ use nodenomad_model::data::key::Key;
 use nodenomad_model::data::row::Version;
 use nodenomad_model::shard::evaluate::reads_of;
 use nodenomad_model::wire;
+use nodenomad_runs::Finger;
 use prost::Message;
 
 use crate::apply::{CommittedEntry, CommittedPayload};
@@ -71,11 +72,12 @@ impl Shared {
     pub(crate) fn read_for_apply(
         &self,
         file: &RunSnapshot,
+        finger: &mut Finger,
         key: &Key,
         projection: Projection,
     ) -> Result<Option<Version>, EngineError> {
-        let read = |file: &RunSnapshot| {
-            file.get_lazy(key, None)?.map(|version| projection.apply(version)).transpose()
+        let mut read = |file: &RunSnapshot| {
+            file.get_near(finger, key, None)?.map(|version| projection.apply(version)).transpose()
         };
         match read(&file.nonblocking()) {
             Err(EngineError::WouldBlock) => {

@@ -17,7 +17,7 @@ use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::data::row::Version;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::scheduler::WorkClass;
-use nodenomad_runs::LazyVersion;
+use nodenomad_runs::{Finger, LazyVersion};
 use tokio::sync::Semaphore;
 
 use crate::engine::{EngineError, RowScan};
@@ -326,7 +326,8 @@ impl FileRead for PageRead {
     fn read(&self, snapshot: &RunSnapshot) -> Result<ScanPage, EngineError> {
         let PageRead { range, options, rows, beyond } = self;
         let file = snapshot.scan_lazy(range, options.reverse).peekable();
-        MergeScan { snapshot, memory: rows.iter().peekable(), file, beyond: beyond.clone(), options }.page()
+        let (memory, finger) = (rows.iter().peekable(), Finger::default());
+        MergeScan { snapshot, finger, memory, file, beyond: beyond.clone(), options }.page()
     }
 }
 
@@ -382,6 +383,7 @@ fn scan_order(a: Option<&Key>, b: Option<&Key>, reverse: bool) -> Ordering {
 /// Merges memtable rows and file rows into one page.
 struct MergeScan<'a> {
     snapshot: &'a RunSnapshot,
+    finger: Finger,
     memory: Peekable<std::slice::Iter<'a, (Key, Option<Version>)>>,
     file: Peekable<RowScan<'a>>,
     beyond: Option<Key>,
@@ -446,7 +448,9 @@ impl MergeScan<'_> {
             (Some((key, Some(version))), _) => Ok(Some((key, Some(version.into())))),
             (_, Some((key, newest))) => {
                 let version = match self.options.at {
-                    Some(at) if newest.head().stamp > at => self.snapshot.get_lazy(&key, Some(at))?,
+                    Some(at) if newest.head().stamp > at => {
+                        self.snapshot.get_near(&mut self.finger, &key, Some(at))?
+                    }
                     _ => Some(newest),
                 };
                 Ok(Some((key, version)))

@@ -5,13 +5,11 @@
 //!
 //! Collections with pages are always written again: each run gives their pages other keys.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, Error, StoredRow};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::collection::may_have_pages;
-use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::key::KeyRange;
 
 use super::collections::CollectionHead;
 
@@ -26,13 +24,14 @@ pub(super) fn same_expiry(one_ms: Option<u64>, other_ms: Option<u64>) -> bool {
     }
 }
 
-/// Returns the keys of those `rows` that the cluster holds. The rows have their keys and generations in the cluster.
-pub(super) async fn already_restored(client: &Client, rows: &[StoredRow]) -> Result<BTreeSet<Key>, Error> {
-    let expected: BTreeMap<&Key, &StoredRow> = rows.iter().map(|row| (&row.key, row)).collect();
-    let mut restored = BTreeSet::new();
-    let Some((first, last)) = expected.values().next().zip(expected.values().next_back()) else {
-        return Ok(restored);
-    };
+/// Returns for each row whether the cluster holds it. The rows have their keys and generations in the cluster.
+pub(super) async fn already_restored(client: &Client, rows: &[StoredRow]) -> Result<Vec<bool>, Error> {
+    let mut restored = vec![false; rows.len()];
+    // A new generation can change the order of a collection's pages.
+    let mut expected: Vec<(usize, &StoredRow)> = rows.iter().enumerate().collect();
+    expected.sort_by(|(_, one), (_, other)| one.key.cmp(&other.key));
+    let Some((&(_, first), &(_, last))) = expected.first().zip(expected.last()) else { return Ok(restored) };
+    let mut expected = expected.into_iter().peekable();
     let mut remaining = KeyRange::new(first.key.clone(), Some(last.key.successor()));
     loop {
         let start = remaining.start.clone();
@@ -50,8 +49,8 @@ pub(super) async fn already_restored(client: &Client, rows: &[StoredRow]) -> Res
                 remaining.start = last.key.successor();
             }
             for existing in page {
-                if expected.get(&existing.key).is_some_and(|row| is_restored(row, &existing)) {
-                    restored.insert(existing.key);
+                while let Some((n, row)) = expected.next_if(|(_, row)| row.key <= existing.key) {
+                    restored[n] = row.key == existing.key && is_restored(row, &existing);
                 }
             }
         }

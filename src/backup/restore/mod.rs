@@ -79,7 +79,7 @@ use nodenomad_net::wire::backup_request;
 pub use plan::{Freeze, RestoreOptions, RestorePlan};
 pub use steps::RestoreOutcome;
 
-/// The number of parts that are restored concurrently.
+/// The number of parts that are restored concurrently, and of batches that are verified concurrently.
 const CONCURRENT_PARTS: usize = 4;
 /// The maximum number of collection rows, and of bytes, that one transaction writes.
 const BATCH_ROWS: usize = 4_096;
@@ -401,8 +401,11 @@ impl RestoreJob {
             }
         }
         let restored = already_restored(&self.client, &expected).await?;
-        let pairs = keys.into_iter().zip(expected);
-        Ok(pairs.filter(|(_, row)| restored.contains(&row.key)).map(|(key, _)| key).collect())
+        Ok(keys
+            .into_iter()
+            .zip(restored)
+            .filter_map(|(key, is_restored)| is_restored.then_some(key))
+            .collect())
     }
 
     /// Writes heads and pages with their new generations.

@@ -142,10 +142,10 @@ impl RestoreJob {
 
     /// Returns the rows that the cluster does not hold as they are, unless they may have expired by now.
     pub(super) async fn missing(&self, mut expected: Vec<StoredRow>) -> Result<Vec<StoredRow>, Error> {
-        let restored = already_restored(&self.client, &expected).await?;
+        let mut restored = already_restored(&self.client, &expected).await?.into_iter();
         let expired_ms = self.client.seen().ms() + EXPIRY_TOLERANCE_MS;
         expected.retain(|row| {
-            !restored.contains(&row.key) && row.expires_at_ms.is_none_or(|end_ms| end_ms > expired_ms)
+            restored.next() == Some(false) && row.expires_at_ms.is_none_or(|end_ms| end_ms > expired_ms)
         });
         Ok(expected)
     }

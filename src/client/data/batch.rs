@@ -10,7 +10,8 @@
 //! been applied when an error occurs. The error is then [`Error::Unknown`]. No operation depends on a
 //! previous value, so it is safe to repeat the whole batch unless another client writes the same keys.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -90,7 +91,8 @@ pub struct Batcher {
     in_flight: FuturesUnordered<JoinHandle<(PartResult, Duration)>>,
     /// Grows only while writes are quick, so that large writes do not time out behind each other on a slow link.
     large_window: usize,
-    in_flight_keys: BTreeSet<Key>,
+    /// The keys of each write in progress, in order.
+    in_flight_keys: Vec<Arc<[Key]>>,
     summary: BatchSummary,
     failed: Option<Error>,
     effects: Effects,
@@ -98,7 +100,7 @@ pub struct Batcher {
 
 /// The result of writing one part of a batch.
 struct PartResult {
-    keys: Vec<Key>,
+    keys: Arc<[Key]>,
     summary: BatchSummary,
     failed: Option<Error>,
 }
@@ -132,7 +134,7 @@ impl Client {
             ready: VecDeque::new(),
             in_flight: FuturesUnordered::new(),
             large_window: LARGE_WINDOW_MIN,
-            in_flight_keys: BTreeSet::new(),
+            in_flight_keys: Vec::new(),
             summary: BatchSummary::default(),
             failed: None,
             effects: Effects::default(),
@@ -235,6 +237,9 @@ impl Batcher {
         self.buffered_bytes = 0;
         self.ready.extend(split_into_parts(&self.client, std::mem::take(&mut self.buffer)));
         while let Some(part) = self.ready.front() {
+            if self.failed.is_some() {
+                return self.ready.clear();
+            }
             let bytes: usize = part.iter().map(|(_, operation)| size_of_operation(operation)).sum();
             let window = if 2 * bytes >= WRITE_MAX_BYTES { self.large_window } else { WRITES_IN_FLIGHT_MAX };
             if self.in_flight.len() >= knob(Knob::BatchWindow, WRITES_IN_FLIGHT_MAX).min(window)
@@ -243,14 +248,13 @@ impl Batcher {
                 self.join_next().await;
                 continue;
             }
-            if self.failed.is_some() {
-                return self.ready.clear();
-            }
             let part = self.ready.pop_front().expect("the queue is not empty");
-            self.in_flight_keys.extend(part.iter().map(|(key, _)| key.clone()));
+            let (keys, operations): (Vec<Key>, Vec<Operation>) = part.into_iter().unzip();
+            let keys: Arc<[Key]> = keys.into();
+            self.in_flight_keys.push(Arc::clone(&keys));
             let client = self.client.clone();
             let begin = Instant::now();
-            let write = async move { (client.write_part(part).await, begin.elapsed()) };
+            let write = async move { (client.write_part(keys, operations).await, begin.elapsed()) };
             self.in_flight.push(self.client.0.exec.spawn(write));
         }
     }
@@ -258,7 +262,11 @@ impl Batcher {
     /// Whether `part` shares a key with a write in progress. Concurrent writes of a key could be applied in
     /// either order.
     fn overlaps(&self, part: &[(Key, Operation)]) -> bool {
-        !self.in_flight_keys.is_empty() && part.iter().any(|(key, _)| self.in_flight_keys.contains(key))
+        self.in_flight_keys.iter().any(|keys| {
+            let start = part.partition_point(|(key, _)| Some(key) < keys.first());
+            let mut between = part[start..].iter().take_while(|(key, _)| Some(key) <= keys.last());
+            between.any(|(key, _)| keys.binary_search(key).is_ok())
+        })
     }
 
     /// Waits for one write to finish. Returns `false` if no write is in progress.
@@ -272,9 +280,7 @@ impl Batcher {
         let window =
             if took < self.client.0.timeout / 5 { self.large_window + 1 } else { self.large_window - 1 };
         self.large_window = window.clamp(LARGE_WINDOW_MIN, WRITES_IN_FLIGHT_MAX);
-        for key in &part.keys {
-            self.in_flight_keys.remove(key);
-        }
+        self.in_flight_keys.retain(|keys| !Arc::ptr_eq(keys, &part.keys));
         self.summary.applied += part.summary.applied;
         self.effects.commit(part.summary.applied);
         self.summary.writes += part.summary.writes;
@@ -289,8 +295,7 @@ impl Batcher {
 
 impl Client {
     /// Writes one part of a batch. This takes one write, or several if the shard splits in the meantime.
-    async fn write_part(&self, part: Vec<(Key, Operation)>) -> PartResult {
-        let (keys, operations): (Vec<_>, Vec<_>) = part.into_iter().unzip();
+    async fn write_part(&self, keys: Arc<[Key]>, operations: Vec<Operation>) -> PartResult {
         let mut part = PartResult { keys, summary: BatchSummary::default(), failed: None };
         let mut left = operations.as_slice();
         while !left.is_empty() {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nodenomad_model::clock::cluster_time::PendingStep;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::metadata::class::Classes;
 use nodenomad_model::reports::client_table::Usage;
@@ -36,6 +37,12 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// The node's current data classes, which the client then prefers to those of its cached shard map.
     fn classes(&self) -> Option<Classes> {
         None
+    }
+
+    /// Whether the node can read these keys at a fresh timestamp without a round to its peers, now and for a moment.
+    #[doc(hidden)]
+    fn has_read_ceiling(&self, _keys: &KeyRange) -> bool {
+        false
     }
 
     /// Refuses a request that the node cannot get committed.

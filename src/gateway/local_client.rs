@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use nodenomad_client::local_node::{LocalNode, RequestHandler};
 use nodenomad_client::{Client, Options};
 use nodenomad_model::clock::cluster_time::PendingStep;
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::metadata::class::Classes;
 use nodenomad_net::compile_once;
@@ -36,6 +37,13 @@ impl RequestHandler for LocalMember {
 
     fn classes(&self) -> Option<Classes> {
         Some(self.1.view.classes())
+    }
+
+    fn has_read_ceiling(&self, keys: &KeyRange) -> bool {
+        let shard = self.1.view.current().map.shard_of(&keys.start).map(|shard| shard.id);
+        shard
+            .and_then(|shard| self.1.shards.get(shard))
+            .is_some_and(|replica| replica.has_ceiling_ahead(keys))
     }
 
     fn check_progress(&self, request: &request::Body) -> Result<(), Failure> {

@@ -49,6 +49,11 @@ impl CommitDelay {
         self.current = is_useful.then(|| Delay { began, commit_took: began - commit_began, queued, target });
     }
 
+    /// Whether [`CommitDelay::wait_for`] may wait.
+    pub fn is_active(&self) -> bool {
+        self.current.is_some()
+    }
+
     /// Waits for `arrival` if the next commit should have more than `collected` requests. Returns `None` when the commit
     /// should begin.
     pub async fn wait_for<T>(

@@ -17,6 +17,10 @@ pub enum Milestone {
     Confirmed,
     /// A write has joined its shard's queue.
     Queued,
+    /// The shard could propose an entry, but waits for the clients of its previous one.
+    Delayed,
+    /// The shard waits for its turn among the busy shards of its node.
+    AwaitingRound,
     /// The log entry with the write was handed to Raft.
     Proposed,
     /// The entry is on the leader's disk. Skipped if the followers formed a quorum first.
@@ -29,9 +33,21 @@ pub enum Milestone {
     Answered,
 }
 
-const MILESTONES: [Milestone; 9] = {
+const MILESTONES: [Milestone; 11] = {
     use Milestone::*;
-    [Received, Admitted, Confirmed, Queued, Proposed, Synced, Committed, Applied, Answered]
+    [
+        Received,
+        Admitted,
+        Confirmed,
+        Queued,
+        Delayed,
+        AwaitingRound,
+        Proposed,
+        Synced,
+        Committed,
+        Applied,
+        Answered,
+    ]
 };
 const NOT_REACHED: u32 = u32::MAX;
 
@@ -91,6 +107,8 @@ fn stage_name(from: Milestone, to: Milestone) -> &'static str {
         (Admitted, _) => "execute",
         (Confirmed, _) => "read",
         (Queued, _) => "queue",
+        (Delayed, _) => "commit_delay",
+        (AwaitingRound, _) => "round",
         (Proposed, Committed) | (Synced, _) => "replicate",
         (Proposed, _) => "fsync",
         (Committed, _) => "apply",
@@ -116,6 +134,8 @@ mod tests {
             stages(&[&write[..], &[(Answered, 28)]].concat()),
             "admission=1 prepare=2 queue=3 fsync=4 replicate=5 apply=6 respond=7"
         );
+        let held_back = [(Queued, 3), (Delayed, 1), (AwaitingRound, 8), (Proposed, 20)];
+        assert_eq!(stages(&held_back), "admission=3 queue=0 commit_delay=5 round=12");
         assert_eq!(stages(&[(Admitted, 1), (Confirmed, 9), (Answered, 11)]), "admission=1 confirm=8 read=2");
         // The followers were faster than the leader's disk.
         assert!(stages(&[(Queued, 0), (Proposed, 1), (Committed, 9)]).ends_with("queue=1 replicate=8"));

@@ -9,6 +9,7 @@
 use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_model::id::ShardId;
@@ -34,12 +35,21 @@ pub struct Timeline {
     pub is_light: bool,
 }
 
+/// How long the proposer has deliberately held back an entry, so that it has more writes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TimedWaits {
+    pub commit_delay: Option<Duration>,
+    /// The wait for the shard's turn among the busy shards of its node.
+    pub round: Option<Duration>,
+}
+
 /// The progress of one log entry on its leader.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryTimes {
     shard: ShardId,
     /// 0 until the entry is appended.
     index: u64,
+    waits: TimedWaits,
     proposed: Instant,
     synced: Option<Instant>,
     committed: Option<Instant>,
@@ -106,8 +116,11 @@ impl Timeline {
     pub fn add_entry(&mut self, entry: EntryTimes) {
         self.entry = Some((entry.shard, entry.index));
         self.follower_fsync_us = entry.follower_fsync_us;
-        self.reach(Milestone::Proposed, entry.proposed);
+        let round_began = entry.proposed - entry.waits.round.unwrap_or_default();
         for (milestone, at) in [
+            (Milestone::Delayed, entry.waits.commit_delay.map(|delay| round_began - delay)),
+            (Milestone::AwaitingRound, entry.waits.round.map(|_| round_began)),
+            (Milestone::Proposed, Some(entry.proposed)),
             (Milestone::Synced, entry.synced),
             (Milestone::Committed, entry.committed),
             (Milestone::Applied, entry.applied),
@@ -133,10 +146,11 @@ impl Timeline {
 
 impl EntryTracker {
     /// Starts to track the entry that is about to be proposed.
-    pub fn begin(&self, shard: ShardId, encoded: Bytes) {
+    pub fn begin(&self, shard: ShardId, encoded: Bytes, waits: TimedWaits) {
         let times = EntryTimes {
             shard,
             index: 0,
+            waits,
             proposed: Instant::now(),
             synced: None,
             committed: None,

@@ -1,7 +1,8 @@
 //! Timestamp selection by a transaction's first read, with a read refresh if only some shards are available.
 //!
 //! The first read sends two requests at once. One asks for a snapshot of all shards. The other asks the read's own shards
-//! for their time, which also commits their read ceilings, so the read itself needs no further round.
+//! for their time, which also commits their read ceilings, so the read itself needs no further round. A gateway that leads
+//! those shards, and whose recent writes have committed such ceilings, sends the second request only if the first is late.
 //!
 //! If the first request fails or is late, the transaction continues with a *partial snapshot*, which is fresh only for
 //! the keys that it has named. Each later read checks whether its keys have changed. If so, the timestamp advances,
@@ -74,10 +75,19 @@ impl Client {
     #[doc(hidden)]
     #[compile_once]
     pub async fn first_timestamp(&self, reading: &[KeyRange]) -> Result<FirstTimestamp, Error> {
-        let begin = Instant::now();
-        let grace = || begin.elapsed().max(GRACE_MIN);
         let near = reading.first().map(|range| &range.start);
-        let all = pin!(self.try_timestamp_of_all(near));
+        let mut all = pin!(self.try_timestamp_of_all(near));
+        let local = self.0.local_node.as_ref();
+        let is_prepared = local.is_some_and(|it| reading.iter().all(|keys| it.member.has_read_ceiling(keys)));
+        if is_prepared {
+            match timeout(GRACE_MIN, &mut all).await {
+                Ok(Some(at)) => return Ok(FirstTimestamp { at, is_partial: false }),
+                Ok(None) => all.set(self.try_timestamp_of_all(near)),
+                Err(_) => {}
+            }
+        }
+        let begin = Instant::now();
+        let grace = || begin.elapsed().max(if is_prepared { Duration::ZERO } else { GRACE_MIN });
         let own = pin!(self.0.fresh_timestamp(self.0.timeout, reading));
         let (all, own) = match select(all, own).await {
             Either::Left((Some(at), own)) => {

@@ -3,8 +3,9 @@
 //! openraft sends a follower a separate request whenever the commit index advances and there is no entry to
 //! send. With sequential writes that is every second request, and each costs a message, a response and a turn
 //! of the Raft core on both nodes. A request that only updates the commit index is therefore delayed briefly.
-//! If entries follow in the meantime, their request is newer and carries the update. If the shard's next entry is
-//! still waiting for its proposal slot when the delay ends ([`NextEntry`]), the update waits once more.
+//! If entries follow in the meantime, their request is newer and carries the update. If another entry is expected
+//! when the delay ends ([`NextEntry`]), the update waits once more, for as long as a heartbeat would take to carry it. On
+//! a node with many busy shards, the entries of one shard are far apart, and the updates would double the messages.
 //!
 //! The delay does not affect correctness. A write that the leader acknowledges is committed whether or not
 //! the followers know it. A follower that needs the commit index immediately, for a session read, requests a
@@ -33,6 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{Fuse, Stream, StreamExt, unfold};
+use nodenomad_model::metadata::config::HEARTBEAT_MIN_MS;
 use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -42,10 +44,12 @@ use super::types::{LogId, Types};
 
 /// How long a commit index update waits for an entry to carry it.
 const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(20);
+/// How long it waits in total for an entry that is expected.
+const EXPECTED_ENTRY_DELAY: Duration = Duration::from_millis(HEARTBEAT_MIN_MS);
 
 type Request = AppendEntriesRequest<Types>;
 
-/// Whether the proposer of a shard has writes for another entry. Clones share state.
+/// Whether the proposer of a shard has writes for another entry, or probably will. Clones share state.
 #[derive(Clone, Default)]
 pub struct NextEntry(Arc<AtomicBool>);
 
@@ -124,7 +128,8 @@ impl<S: Stream<Item = Request> + Unpin> Coalescer<S> {
                 Some((_, until)) => {
                     let mut received = timeout_at(*until, &mut next).await;
                     if received.is_err() && self.next_entry.is_expected() {
-                        received = timeout_at(*until + COMMIT_UPDATE_DELAY, next).await;
+                        received =
+                            timeout_at(*until + EXPECTED_ENTRY_DELAY - COMMIT_UPDATE_DELAY, next).await;
                     }
                     // Treat a timeout like the end of the stream: forward the delayed update.
                     received.unwrap_or(None)
@@ -252,7 +257,7 @@ mod tests {
         let begin = Instant::now();
         sender.send(request(4, 4, 4)).unwrap();
         assert_eq!(indexes(stream.next().await), (4, 4, 4));
-        assert_eq!(begin.elapsed(), 2 * COMMIT_UPDATE_DELAY);
+        assert_eq!(begin.elapsed(), EXPECTED_ENTRY_DELAY);
     }
 
     #[tokio::test(start_paused = true)]

@@ -56,6 +56,8 @@ pub struct ProposalSlots(Arc<Mutex<Rounds>>);
 pub struct Slot {
     rounds: Arc<Mutex<Rounds>>,
     ticket: u64,
+    /// How long the shard has waited for its turn, if it had to.
+    pub waited: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -87,11 +89,13 @@ impl ProposalSlots {
     /// Waits for the shard's turn. Hold the slot until the entry has an outcome, or until the next entry may overlap it.
     pub async fn acquire(&self) -> Slot {
         let (ticket, granted) = self.0.lock().join();
-        let slot = Slot { rounds: self.0.clone(), ticket };
-        if let Some(granted) = granted
-            && timeout(WAIT_MAX, granted).await.is_err()
-        {
-            self.0.lock().expire(ticket);
+        let mut slot = Slot { rounds: self.0.clone(), ticket, waited: None };
+        if let Some(granted) = granted {
+            let began = Instant::now();
+            if timeout(WAIT_MAX, granted).await.is_err() {
+                self.0.lock().expire(ticket);
+            }
+            slot.waited = Some(began.elapsed());
         }
         slot
     }

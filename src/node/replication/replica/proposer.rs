@@ -42,6 +42,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::id::ShardId;
 use nodenomad_model::requests::admission::LIGHT_RESERVE;
 use nodenomad_model::requests::stages::Milestone;
 use nodenomad_model::shard::layers::timestamps_of;
@@ -65,7 +66,7 @@ use super::term_clock::TermClock;
 use crate::gate::AdmissionGate;
 use crate::raft::group::{ConfirmError, Group, ProposeError};
 use crate::raft::types::decode_entry;
-use crate::stages::{self, EntryTimes};
+use crate::stages::{self, EntryTimes, TimedWaits};
 
 /// Maximum writes queued for one shard's log.
 pub const PROPOSAL_QUEUE_MAX: usize = 8192;
@@ -76,7 +77,7 @@ const BATCH_MAX_BYTES: usize = 4 << 20;
 /// Each full entry earns the light callers one entry of their own, which bounds their cost. They can save up this many.
 const LIGHT_ENTRIES_MAX: usize = 4;
 /// How far an entry's ceiling is ahead of the clock, in milliseconds.
-const CEILING_AHEAD_MS: u64 = 100;
+pub(super) const CEILING_AHEAD_MS: u64 = 100;
 /// How many entries at the end of a log are searched for writes. New leaders append entries without writes
 /// there.
 const LAST_ENTRIES: usize = 8;
@@ -343,6 +344,7 @@ struct PendingBatch {
     reserves: Vec<Responder>,
     ceiling: Timestamp,
     commands: Vec<(wire::entry::Kind, Responder)>,
+    waits: TimedWaits,
 }
 
 impl Worker {
@@ -355,16 +357,19 @@ impl Worker {
                 true = light.queue.wait() => {}
                 else => return,
             }
+            let delay_began = delay.is_active().then(Instant::now);
             while let Some(job) = delay.wait_for(queue.len(), queue.channel.recv()).await {
                 queue.received.push_back(job);
             }
+            let commit_delay = delay_began.map(|began| began.elapsed());
             if !self.may_overlap(queue.len()) {
                 self.drain().await;
             }
             let led = self.ready().await;
             self.group.next_entry().set_expected(led.is_ok());
-            let _slot = if led.is_ok() { Some(self.slots.acquire().await) } else { None };
-            let mut pending = PendingBatch::default();
+            let slot = if led.is_ok() { Some(self.slots.acquire().await) } else { None };
+            let waits = TimedWaits { commit_delay, round: slot.as_ref().and_then(|slot| slot.waited) };
+            let mut pending = PendingBatch { waits, ..PendingBatch::default() };
             let (max_bytes, max_writes) = (self.max_bytes(), self.gate.entry_writes_max());
             // The oldest write comes first, because it may be too large to follow any other.
             queue.fill(&mut pending, max_bytes, 1);
@@ -373,8 +378,10 @@ impl Worker {
             match led {
                 Ok(term) => {
                     let (began, count) = (Instant::now(), pending.len());
+                    // The other nodes act on commands and on the cluster metadata as soon as they have applied them.
+                    let is_urgent = !pending.commands.is_empty() || self.group.shard() == ShardId::META;
                     self.propose(term, pending, &mut light).await;
-                    self.group.next_entry().set_expected(false);
+                    self.group.next_entry().set_expected(waits.round.is_some() && !is_urgent);
                     // A full entry gains nothing from more writes.
                     let is_full = !queue.received.is_empty() || max_writes.is_some_and(|max| count >= max);
                     if !is_full && self.in_flight.borrow().entries.is_empty() {
@@ -464,7 +471,7 @@ impl Worker {
             in_flight.entries.push(flight);
             in_flight.is_stamping = false;
         });
-        self.group.entry_tracker().begin(self.group.shard(), entry.clone());
+        self.group.entry_tracker().begin(self.group.shard(), entry.clone(), pending.waits);
         let group = self.group.clone();
         let in_flight = self.in_flight.clone();
         Some(async move {

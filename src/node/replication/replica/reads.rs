@@ -56,7 +56,7 @@ use nodenomad_store::{ChecksumPage, Projection, ScanOptions, ScanPage, StoreErro
 use tokio::time::Instant;
 
 use super::Replica;
-use super::proposer::WriteError;
+use super::proposer::{CEILING_AHEAD_MS, WriteError};
 use crate::raft::group::{ConfirmError, ConfirmedLeadership, Wake};
 use crate::stages::{self, Timeline};
 
@@ -425,6 +425,13 @@ impl Replica {
             self.resolved_timestamp.fetch_max(at.0, Ordering::AcqRel);
         }
         is_final
+    }
+
+    /// Whether a read of `keys` at a timestamp that is being chosen now will probably need no round.
+    pub fn has_ceiling_ahead(&self, keys: &KeyRange) -> bool {
+        self.store.state(|state| state.ceiling.ms()) >= self.clock.peek().ms() + CEILING_AHEAD_MS / 2
+            && self.check_covers(keys).is_ok()
+            && self.can_resolve_locally()
     }
 
     /// Whether only this replica's proposer can still commit a write below the applied ceiling.

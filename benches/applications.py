@@ -29,9 +29,8 @@ from pathlib import Path
 
 from failover import AFTER_SECONDS, Write, start_writer
 from launcher import ClusterError, wait_until
-from local_cluster import Cluster, start_cluster
+from local_cluster import Cluster, add_setting_option, pin_leaders, start_cluster, start_redis
 from redis_connection import RedisConnection
-from redis_gateway import add_setting_option, pin_leaders, start_redis
 from storage import Figures, Run, compare
 
 CLIENTS = Path(__file__).resolve().parent.parent / "tests" / "clients"
@@ -73,10 +72,14 @@ class Trial:
         self.record(f"{name}, CPU ms each", (self.cluster.cpu_seconds() - before) * 1000 / operations, bound)
 
     def bullmq(self, step: str, jobs: int, nodes: list[int]) -> float:
-        """Runs a step of bullmq_backlog.js, which checks its own results. Returns the step's duration in seconds."""
-        gateways = [f"127.0.0.1:{self.cluster.redis_ports[node]}" for node in nodes]
-        environment = {**os.environ, "GATEWAYS": ",".join(gateways), "DOOMED": gateways[0]}
-        return float(subprocess.check_output(["node", "bullmq_backlog.js", step, str(jobs)], cwd=CLIENTS, env=environment))
+        return run_bullmq(step, jobs, [self.cluster.redis_ports[node] for node in nodes])
+
+
+def run_bullmq(step: str, jobs: int, ports: list[int]) -> float:
+    """Runs a step of bullmq_backlog.js, which checks its own results. Returns the step's duration in seconds."""
+    gateways = [f"127.0.0.1:{port}" for port in ports]
+    environment = {**os.environ, "GATEWAYS": ",".join(gateways), "DOOMED": gateways[0]}
+    return float(subprocess.check_output(["node", "bullmq_backlog.js", step, str(jobs)], cwd=CLIENTS, env=environment))
 
 
 def bulk_step(step: str, trial: Trial) -> None:
@@ -224,7 +227,7 @@ def export(trial: Trial) -> None:
     cluster = trial.cluster
     source = trial.connect(LEADER)
     flags = ["--appendonly", "no", "--enable-debug-command", "local", "--sanitize-dump-payload", "yes"]
-    reference = RedisConnection(start_redis(trial.stack, *flags))
+    reference = RedisConnection(start_redis(trial.stack, *flags)[0])
     for connection in [source, reference]:
         connection.pipeline(list(every_type(trial.scaled(3_000) + 3)))
         generator = random.Random(1)
@@ -239,7 +242,7 @@ def export(trial: Trial) -> None:
     subprocess.run(cluster.command("redis", "export", file), check=True, stdout=sys.stderr)
     trial.record("export, s", time.monotonic() - started)
     trial.record("file, MB", file.stat().st_size / 1e6)
-    port = start_redis(trial.stack, *flags, "--dir", str(file.parent))
+    port, _ = start_redis(trial.stack, *flags, "--dir", str(file.parent))
     loaded = RedisConnection(port)
     for command in ["DEBUG DIGEST", "EXPIRETIME text", "XPENDING stream:3 group", "FCALL one 0"]:
         trial.check(loaded.call(*command.split()) == reference.call(*command.split()), f"{command} differs after the export")

@@ -173,9 +173,10 @@ def connect_redis(cluster: Cluster, *command: str) -> Write:
 class Etcd:
     """Three members with the default timeouts, which last as long as `stack`."""
 
-    def __init__(self, stack: contextlib.ExitStack, program: str, network: Network) -> None:
+    def __init__(self, stack: contextlib.ExitStack, program: str, network: Network, *flags: str) -> None:
         self.stack = stack
         self.program = program
+        self.flags = flags
         self.network = network
         self.name = "etcd " + subprocess.check_output([program, "--version"], text=True).split()[2]
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -185,7 +186,7 @@ class Etcd:
 
     def serve(self, number: int) -> int:
         client, peer = f"http://{self.clients[number]}", self.peers[number]
-        command = [self.program, "--name", str(number), "--data-dir", str(self.folder / str(number))]
+        command = [self.program, "--name", str(number), "--data-dir", str(self.folder / str(number)), *self.flags]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
         command += ["--initial-cluster", ",".join(f"{name}={url}" for name, url in enumerate(self.peers))]

@@ -1,5 +1,6 @@
 """Local clusters, with the measurements that the benchmarks in this folder take of them."""
 
+import argparse
 import contextlib
 import json
 import math
@@ -8,7 +9,7 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -159,3 +160,33 @@ def start_cluster(
         cluster.start_node(stack)
     wait_until("the replication of all shards", launcher.is_replicated, math.inf)
     return cluster
+
+
+def add_setting_option(parser: argparse.ArgumentParser) -> None:
+    text = "a cluster setting for the last executable; can be repeated"
+    parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help=text)
+
+
+def pin_leaders(cluster: Cluster, settings: Sequence[str] = ()) -> None:
+    """Makes the first node the lasting leader of all shards. `settings` has more settings, each as NAME=VALUE."""
+    for setting in ["split_per_s=0", "balance_leaders=0", *settings]:
+        cluster.run("config", "set", *setting.split("=", 1))
+
+    def place_leaders() -> bool:
+        misplaced = [shard["id"] for shard in cluster.launcher.json("shard", "ls") if shard["leader"] != 1]
+        for shard in misplaced:
+            cluster.launcher.command("shard", "lead", str(shard), "--to", "1")
+        return not misplaced
+
+    wait_until("the first node to lead all shards", place_leaders)
+
+
+def start_redis(stack: contextlib.ExitStack, *flags: str, program: str = "redis-server") -> tuple[int, int]:
+    """Starts Redis, Valkey or Kvrocks, which syncs its log before it acknowledges a write. Returns its port and process ID."""
+    folder, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
+    command = [program, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
+    if program == "kvrocks":
+        command += ["--log-dir", "stdout", "--rocksdb.compression", "lz4", "--rocksdb.write_options.sync", "yes"]
+    else:
+        command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "2gb"]
+    return port, stack.enter_context(running([*command, *flags], folder / "log", "Ready to accept"))

@@ -9,14 +9,34 @@ import argparse
 import contextlib
 import json
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 from core import split_at
 from local_cluster import Cluster, start_cluster
-from redis_gateway import ROWS, measure_queue, result_of, start_load
 
 MIB = 1 << 20
 NATIVE_WORKLOADS = ["put", "get", "mixed", "txn", "bank", "watch", "e"]
 REDIS_COMMANDS = "incr,rpush,lpop,sadd,spop,zpopmin,lrange_100,mset"
+VALUE = "v" * 128
+RANDOM = "__rand_int__"
+# The arguments of redis-benchmark, and the number of requests.
+REDIS_LOADS = [
+    (["-t", "set"], 30_000),
+    (["-t", "get"], 60_000),
+    (["-P", "16", "-t", "set"], 150_000),
+    (["-P", "16", "-t", "get"], 300_000),
+    (["incr", "counter"], 20_000),
+    (["-P", "16", "set", "value", VALUE], 100_000),
+    (["-P", "16", "incr", "counter"], 100_000),
+    (["-t", "lpush"], 20_000),
+    (["-t", "rpop"], 20_000),
+    (["-t", "hset"], 15_000),
+    (["zadd", "scores", RANDOM, f"member:{RANDOM}"], 10_000),
+    (["hset", f"hash:{RANDOM}", "field", VALUE], 15_000),
+    (["eval", "return redis.call('incr', KEYS[1])", "1", f"counter:{RANDOM}"], 10_000),
+    (["eval", "redis.call('rpush', KEYS[1], 1) return redis.call('lpop', KEYS[1])", "1", "jobs"], 10_000),
+    (["-t", REDIS_COMMANDS], 4_000),
+]
 DOCUMENTS = 50_000
 
 
@@ -27,10 +47,17 @@ def train_native(cluster: Cluster) -> None:
 
 
 def train_redis(cluster: Cluster) -> None:
-    for args, requests in [*ROWS.values(), (["-t", REDIS_COMMANDS], 4_000)]:
+    def load(port: int, clients: int, requests: int, args: list[str]) -> None:
+        flags = map(str, ["-p", port, "-c", clients, "-n", requests, "-r", 100_000, "-d", len(VALUE), "--csv"])
+        subprocess.run(["redis-benchmark", *flags, *args], stdout=subprocess.DEVNULL, check=True)
+
+    for args, requests in REDIS_LOADS:
         for port, share in zip(cluster.redis_ports, [2, 8]):
-            result_of(start_load(port, 32, requests // share, args))
-    measure_queue(cluster.redis_ports)
+            load(port, 32, requests // share, args)
+    # Clients of all nodes contend for one list.
+    parts = [(port, args) for port in cluster.redis_ports for args in [["lpush", "queue", VALUE], ["rpop", "queue"]]]
+    with ThreadPoolExecutor(len(parts)) as pool:
+        list(pool.map(lambda part: load(part[0], 66 // len(parts), 24_000 // len(parts), part[1]), parts))
 
 
 def train_http(cluster: Cluster) -> None:

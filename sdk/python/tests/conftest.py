@@ -1,11 +1,13 @@
 """A scripted gRPC server in place of a node, for responses that a real cluster cannot be made to give on demand."""
 
 import asyncio
+import subprocess
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -91,6 +93,24 @@ class Node:
     def _stream(self, request: Any, context: grpc.ServicerContext) -> Iterator[Any]:
         for response in self._next(request, context):
             yield _deliver(response, context)
+
+
+class Attempts(nn.Hooks):
+    def __init__(self) -> None:
+        self.counts: Counter[tuple[str, str]] = Counter()
+        self._lock = threading.Lock()
+
+    def on_attempt(self, attempt: nn.Attempt) -> None:
+        with self._lock:
+            self.counts[attempt.method, attempt.gateway] += 1
+
+
+def self_signed(directory: Path, name: str = "IP:127.0.0.1") -> tuple[str, str]:
+    """Writes the files `key` and `cert`, and returns their contents."""
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert"
+    names = ["-subj", "/CN=node", "-addext", f"subjectAltName={name}"]
+    subprocess.run([*command.split(), *names], cwd=directory, check=True, capture_output=True)
+    return (directory / "key").read_text(), (directory / "cert").read_text()
 
 
 def _serialize(message: Any) -> bytes:

@@ -15,6 +15,7 @@ from nodenomad import aio
 
 CHILDREN = 3
 WATCHES = 20
+GREENLETS = 50
 
 
 def in_children(work: Callable[[], object]) -> None:
@@ -27,6 +28,12 @@ def in_children(work: Callable[[], object]) -> None:
                 os._exit(1)
             os._exit(0)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+def open_stream(db: nn.Client) -> None:
+    """Calls until this thread has a `Multiplex` stream."""
+    while not any(gateway.multiplexer._stream() for gateway in db._pool._gateways.values()):
+        db.get("unused")
 
 
 def fork_before_the_first_call() -> None:
@@ -43,9 +50,15 @@ def fork_with_asyncio() -> None:
 
 
 def fork_after_a_call() -> None:
+    def count_and_close() -> None:
+        with db:
+            open_stream(db)
+            db.incr("used/n")
+
     db = nn.connect()
+    open_stream(db)
     db.incr("used/n")
-    in_children(lambda: db.incr("used/n"))
+    in_children(count_and_close)
     assert db.incr("used/n").value == CHILDREN + 2
 
 
@@ -76,11 +89,24 @@ def watch_in_greenlets(db: nn.Client) -> None:
     assert [watcher.get().ts for watcher in watchers] == WATCHES * [ts]
 
 
+def share_a_stream_in_greenlets(db: nn.Client) -> None:
+    import gevent
+
+    def count(key: str) -> list[int]:
+        open_stream(db)
+        return [db.incr(key).value for _ in range(5)]
+
+    counters = [gevent.spawn(count, f"counters/{os.getpid()}/{number}") for number in range(GREENLETS)]
+    assert [counter.get() for counter in counters] == GREENLETS * [[1, 2, 3, 4, 5]]
+
+
 def gevent_patches_first() -> None:
     from gevent import monkey
 
     monkey.patch_all()
-    watch_in_greenlets(nn.connect())
+    db = nn.connect()
+    watch_in_greenlets(db)
+    share_a_stream_in_greenlets(db)
 
 
 def gevent_patches_in_each_worker() -> None:
@@ -91,6 +117,7 @@ def gevent_patches_in_each_worker() -> None:
     def worker() -> None:
         monkey.patch_all()
         watch_in_greenlets(db)
+        share_a_stream_in_greenlets(db)
 
     in_children(worker)
 

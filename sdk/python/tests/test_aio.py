@@ -179,16 +179,16 @@ def test_a_cancelled_transaction_writes_nothing(node: Node) -> None:
             runs[0].put("a", "late")
         with pytest.raises(TypeError, match="async function"):
             await db.transaction(lambda txn: txn.put("a", "v"))  # type: ignore[arg-type, return-value]
-        assert node.requests == [kv_pb2.SnapshotRequest(reading=[kv_pb2.KeyRange(start=b"b", end=b"b\0")])]
+        assert node.requests == [kv_pb2.SnapshotRequest(reading=[kv_pb2.KeyRange(start=b"b", end=b"b\0")], get=b"b")]
 
 
 def test_concurrent_reads_of_a_transaction_share_one_snapshot(node: Node) -> None:
     both = threading.Barrier(2, timeout=30)
 
     def snapshot(_: grpc.ServicerContext) -> kv_pb2.SnapshotResponse:
-        return kv_pb2.SnapshotResponse(at=150 + both.wait())
+        return kv_pb2.SnapshotResponse(at=150 + both.wait(), got=kv_pb2.GetResponse())
 
-    node.will(snapshot, snapshot, kv_pb2.GetResponse(), kv_pb2.GetResponse(), COMMITTED)
+    node.will(snapshot, snapshot, kv_pb2.GetResponse(), COMMITTED)
 
     async def body(txn: aio.Transaction) -> None:
         await asyncio.gather(txn.get("a"), txn.get("b"))
@@ -197,7 +197,9 @@ def test_concurrent_reads_of_a_transaction_share_one_snapshot(node: Node) -> Non
     @with_client(node)
     async def _(db: aio.Client) -> None:
         await db.transaction(body)
-        assert len({request.at for request in node.requests[2:]}) == 1
+        # The read whose timestamp was not chosen is repeated.
+        get, commit = node.requests[2:]
+        assert get.at == commit.at
         assert len(node.requests[-1].reads) == 2
 
 

@@ -2,7 +2,6 @@
 
 import json
 import socket
-import subprocess
 import threading
 import time
 from collections.abc import Callable
@@ -12,7 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
-from conftest import BROKEN, FORBIDDEN, UNAUTHENTICATED, Node, event, hang
+from conftest import BROKEN, FORBIDDEN, UNAUTHENTICATED, Node, event, hang, self_signed
 
 import nodenomad as nn
 from nodenomad import _pool
@@ -41,13 +40,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> File:
 
 @pytest.fixture
 def new_tls_node(new_node: Callable[[str, str], Node], tmp_path: Path) -> Callable[[], Node]:
-    def create() -> Node:
-        command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert"
-        names = ["-subj", "/CN=node", "-addext", "subjectAltName=IP:127.0.0.1"]
-        subprocess.run([*command.split(), *names], cwd=tmp_path, check=True, capture_output=True)
-        return new_node((tmp_path / "key").read_text(), (tmp_path / "cert").read_text())
-
-    return create
+    return lambda: new_node(*self_signed(tmp_path))
 
 
 def call_until(client: nn.Client, condition: Callable[[], object]) -> None:

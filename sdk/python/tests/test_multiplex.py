@@ -1,268 +1,457 @@
-"""Shared RPCs and leader hints, in both clients."""
+"""Calls on `Multiplex` streams, in both clients."""
 
 import asyncio
-import queue
+import itertools
+import random
+import signal
+import socket
+import ssl
 import threading
-from collections import Counter
+import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
-from conftest import BROKEN, Failure, Node, hang
+from conftest import BROKEN, Attempts, Node, hang, self_signed
+from front import HEAD, STREAMED, Call, Front, Stream
 
 import nodenomad as nn
-from nodenomad import _multiplex, aio
-from nodenomad._leaders import HINTS_MAX, Leaders
+from nodenomad import _liveness, _multiplex, _multiplex_socket, _pool, aio
+from nodenomad._multiplex_protocol import Endpoint, ResponseDecoder, encode_call, frame
 from nodenomad._proto import error_pb2, kv_pb2
+from nodenomad.aio import _multiplex_transport
+from nodenomad.aio._multiplex_transport import REQUEST_MAX_CALLS, TransportStream
 
 both = pytest.mark.usefixtures("both_clients")
+UNARY = 1
+# Runs a function in a worker thread. The workers share a stream.
+type Start = Callable[..., Future[Any]]
 
 
-class Sharing:
-    """A node that never answers the key `stalled`, and whose groups follow `on_group`."""
-
-    def __init__(self, node: Node, threads: ThreadPoolExecutor) -> None:
-        self.node = node
-        self.on_group: Callable[[Any], Any] = lambda group: [written(*range(len(group.calls)))]
-        self.start = threads.submit
-        self.stalled = threading.Semaphore(0)
-        self.groups: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        node.respond = self._respond
-
-    def _respond(self, request: Any) -> Any:
-        if isinstance(request, kv_pb2.MultiplexRequest):
-            self.groups.put(request)
-            return self.on_group(request)
-        if request.key == b"stalled":
-            self.stalled.release()
-            return hang
-        return kv_pb2.PutResponse(done=True, ts=1)
-
-    def connect(self, **options: Any) -> nn.Client:
-        """Returns a client whose next calls form a group."""
-        client = nn.Client(nn.Context([self.node.address]), timeout=30, **options)
-        self.stall(client)
-        return client
-
-    def stall(self, client: nn.Client) -> None:
-        for _ in range(_multiplex.ALONE_MAX):
-            self.start(client.put, "stalled", "")
-            assert self.stalled.acquire(timeout=30)
-
-    def put(self, client: nn.Client, keys: str) -> list[Future[Any]]:
-        return [self.start(lambda key: client.put(key, ""), key) for key in keys]
-
-    @property
-    def alone(self) -> list[Any]:
-        return [put for put in self.node.received(kv_pb2.PutRequest) if put.key != b"stalled"]
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine must not end a stream."""
+    monkeypatch.setattr(_multiplex, "OPEN_TIMEOUT", 30)
+    monkeypatch.setattr(_multiplex, "IDLE_LIMIT", 3600)
 
 
 @pytest.fixture
-def sharing(node: Node, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sharing]:
-    """A group leaves when it has two calls, and never because of the time."""
-    monkeypatch.setattr(_multiplex, "HOLD_LIMIT", 30)
-    monkeypatch.setattr(_multiplex, "GROUP_MAX_CALLS", 2)
-    with ThreadPoolExecutor(2 * _multiplex.ALONE_MAX + 8) as threads:
-        yield Sharing(node, threads)
+def new_front(loop: asyncio.AbstractEventLoop, new_node: Callable[[], Node]) -> Iterator[Callable[..., Front]]:
+    fronts: list[Front] = []
+
+    def create(tls: ssl.SSLContext | None = None) -> Front:
+        fronts.append(Front(loop, new_node(), tls))
+        return fronts[-1]
+
+    yield create
+    for each in fronts:
+        each.close()
 
 
-def written(*indexes: int) -> kv_pb2.MultiplexResponse:
-    put = kv_pb2.PutResponse(done=True, ts=2)
-    return kv_pb2.MultiplexResponse(results=[kv_pb2.SingleResult(index=index, put=put) for index in indexes])
+@pytest.fixture
+def front(new_front: Callable[[], Front]) -> Front:
+    return new_front()
 
 
-@both
-def test_each_shared_call_has_its_own_error_and_hooks(sharing: Sharing) -> None:
-    errors = {
-        b"a": error_pb2.Error(code="forbidden", outcome=error_pb2.OUTCOME_NOTHING_CHANGED),
-        b"b": error_pb2.Error(code="unknown_outcome", outcome=error_pb2.OUTCOME_UNKNOWN),
-    }
-    statuses = {b"a": grpc.StatusCode.PERMISSION_DENIED, b"b": grpc.StatusCode.UNKNOWN}
-
-    def failed(index: int, key: bytes) -> kv_pb2.MultiplexResponse:
-        result = kv_pb2.SingleResult(index=index, status=statuses[key].value[0], error=errors[key])
-        return kv_pb2.MultiplexResponse(results=[result])
-
-    sharing.on_group = lambda group: [failed(index, call.put.key) for index, call in enumerate(group.calls)]
-    attempts = Attempts()
-    with sharing.connect(hooks=[attempts]) as client:
-        failures = [type(put.exception()) for put in sharing.put(client, "ab")]
-        assert failures == [nn.PermissionDeniedError, nn.UnknownOutcomeError]
-        assert attempts.counts["Put", sharing.node.address] == 2
+@pytest.fixture
+def start() -> Iterator[Start]:
+    with ThreadPoolExecutor(64) as threads:
+        yield threads.submit
 
 
-@both
-def test_only_the_first_response_of_a_group_lets_further_calls_go_alone(sharing: Sharing) -> None:
-    stalled_again = threading.Event()
-    sharing.on_group = lambda _: [written(0), lambda _: stalled_again.wait(30) and written(1)]
-    with sharing.connect() as client:
-        puts = sharing.put(client, "ab")
-        wait(puts, return_when=FIRST_COMPLETED)
-        sharing.stall(client)
-        stalled_again.set()
-        wait(puts)
-        assert [put.result().ts for put in sharing.put(client, "cd")] == [2, 2]
+def connect(front: Front, **options: Any) -> nn.Client:
+    return nn.Client(nn.Context([front.address], "secret"), timeout=60, **options)
 
 
-@both
-@pytest.mark.parametrize("end", [[], [BROKEN], [Failure(grpc.StatusCode.UNIMPLEMENTED)]])
-def test_a_broken_group_retries_unanswered_writes_with_their_ids(sharing: Sharing, end: list[Failure]) -> None:
-    sharing.on_group = lambda _: [written(0, 7), *end]
-    with sharing.connect() as client:
-        assert sorted(put.result().ts for put in sharing.put(client, "ab")) == [1, 2]
-    unanswered = sharing.groups.get().calls[1].put
-    unanswered.id.retry = True
-    assert sharing.alone == [unanswered]
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline
 
 
-@both
-def test_shared_calls_keep_their_deadlines(sharing: Sharing) -> None:
-    expired = threading.Event()
-    sharing.on_group = lambda _: [lambda _: expired.wait(30) and written(0, 1)]
-    with sharing.connect(attempt_timeout=20) as client:
-        [patient] = sharing.put(client, "p")
-        with pytest.raises(nn.UnknownOutcomeError):
-            client.put("short", "", timeout=0.5)
-        expired.set()
-        assert patient.result().ts == 2
-    short, long = sorted(call.timeout_ms for call in sharing.groups.get().calls)
-    assert short < 500 < long
+def open_stream(client: nn.Client) -> None:
+    until(lambda: client.put("k", "").ts == STREAMED)
 
 
-@both
-def test_a_read_never_joins_a_group_that_was_sent_before_it(sharing: Sharing) -> None:
-    both_sent = threading.Barrier(2, timeout=30)
-
-    def on_group(group: Any) -> Any:
-        both_sent.wait()
-        rows = [kv_pb2.GetResponse(row=kv_pb2.Row(ts=call.get.at)) for call in group.calls]
-        return [kv_pb2.MultiplexResponse(results=[kv_pb2.SingleResult(index=i, get=r) for i, r in enumerate(rows)])]
-
-    sharing.on_group = on_group
-    with sharing.connect() as client:
-        reads = []
-        for times in ([1, 2], [3, 4]):
-            reads += [sharing.start(client.get, "k", at=at) for at in times]
-            assert sorted(call.get.at for call in sharing.groups.get(timeout=30).calls) == times
-        assert [(row := read.result()) and row.ts for read in reads] == [1, 2, 3, 4]
+def stays_unary(client: nn.Client) -> bool:
+    return all(client.put("k", "").ts == UNARY for _ in range(4 * _multiplex.OPEN_AFTER_CALLS))
 
 
-@both
-def test_stalled_calls_hold_back_others_only_once(sharing: Sharing, monkeypatch: pytest.MonkeyPatch) -> None:
-    with sharing.connect() as client:
-        assert client.put("large", bytes(_multiplex.SHARED_CALL_MAX_BYTES), timeout=5).ts == 1
-        for limit in (0.002, 30):
-            monkeypatch.setattr(_multiplex, "HOLD_LIMIT", limit)
-            assert client.put("k", "", timeout=5).ts == 1
-    assert not any(put.id.retry for put in sharing.alone)
-
-
-@both
-@pytest.mark.parametrize("multiplexing", [True, False])
-def test_calls_go_alone_if_a_proxy_or_an_option_rules_out_multiplex(sharing: Sharing, multiplexing: bool) -> None:
-    sharing.on_group = lambda _: [Failure(grpc.StatusCode.UNIMPLEMENTED)]
-    with sharing.connect(multiplexing=multiplexing) as client:
-        assert [put.result().ts for put in sharing.put(client, "ab")] == [1, 1]
-        assert [put.result().ts for put in sharing.put(client, "cd")] == [1, 1]
-    assert [put.id.retry for put in sharing.alone] == [multiplexing, multiplexing, False, False]
-    assert sharing.groups.qsize() == multiplexing
-
-
-def test_a_cancelled_call_is_not_sent_and_spares_its_group(sharing: Sharing, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_multiplex, "GROUP_MAX_CALLS", 128)
-    cancelled = threading.Event()
-    sharing.on_group = lambda _: [lambda _: cancelled.wait(30) and written(0, 1)]
-
-    async def scenario() -> None:
-        async with aio.Client(nn.Context([sharing.node.address]), timeout=30) as client:
-            await client.put("first", "")
-            keys = [*["stalled"] * _multiplex.ALONE_MAX, "unsent", "cancelled", "patient"]
-            *stalled, unsent, late, patient = [asyncio.create_task(client.put(key, "")) for key in keys]
-            await asyncio.sleep(0)
-            unsent.cancel()
-            # The end of a call makes the group leave.
-            stalled[0].cancel()
-            group = await asyncio.to_thread(sharing.groups.get, timeout=10)
-            assert [call.put.key for call in group.calls] == [b"cancelled", b"patient"]
-            late.cancel()
-            await asyncio.wait([late])
-            cancelled.set()
-            assert (await patient).ts == 2
-            last = [asyncio.create_task(client.put("stalled", "")) for _ in range(_multiplex.ALONE_MAX + 1)]
-            await asyncio.sleep(0)
-        # Closing the client also ends the call whose group has not started.
-        await asyncio.wait_for(asyncio.gather(*stalled, *last, return_exceptions=True), 5)
-
-    asyncio.run(scenario())
-
-
-def test_a_full_group_fits_in_a_request() -> None:
-    call = kv_pb2.SingleCall(put=kv_pb2.PutRequest(value=bytes(_multiplex.SHARED_CALL_MAX_BYTES)), timeout_ms=60_000)
-    assert kv_pb2.MultiplexRequest(calls=[call] * _multiplex.GROUP_MAX_CALLS).ByteSize() < 1 << 20
-
-
-class Attempts(nn.Hooks):
-    def __init__(self) -> None:
-        self.counts: Counter[tuple[str, str]] = Counter()
-        self._lock = threading.Lock()
-
-    def on_attempt(self, attempt: nn.Attempt) -> None:
-        with self._lock:
-            self.counts[attempt.method, attempt.gateway] += 1
-
-
-def hint(start: str, end: str, node: str) -> kv_pb2.LeaderHint:
-    return kv_pb2.LeaderHint(start=start.encode(), end=end.encode(), node=node)
+def server_tls(directory: Path, name: str = "IP:127.0.0.1") -> tuple[ssl.SSLContext, str]:
+    _, certificate = self_signed(directory, name)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(directory / "cert", directory / "key")
+    tls.set_alpn_protocols(["h2", "http/1.1"])
+    return tls, certificate
 
 
 @both
 @pytest.mark.parametrize("discovery", [True, False])
-def test_hints_route_calls_while_the_leader_works(new_node: Callable[[], Node], discovery: bool) -> None:
-    def respond(context: grpc.ServicerContext) -> kv_pb2.GetResponse:
-        metadata: Any = context.invocation_metadata()
-        asked.append("nomad-leader-hints" in dict(metadata))
-        context.set_trailing_metadata((("nomad-leader-bin", hint("a", "m", "n2").SerializeToString()),))
-        return kv_pb2.GetResponse()
-
-    def reads_at_leader(key: str, stale: bool = False) -> int:
-        attempts.counts.clear()
-        for _ in range(10):
-            client.get(key, stale=stale)
-        return attempts.counts["Get", leader.address]
-
-    asked: list[bool] = []
+def test_small_calls_share_a_stream_that_opens_after_a_few(front: Front, discovery: bool) -> None:
     attempts = Attempts()
-    first, leader = new_node(), new_node()
-    gateways = [kv_pb2.Gateway(node="n1", address=first.address), kv_pb2.Gateway(node="n2", address=leader.address)]
-    for node in (first, leader):
-        node.listing = kv_pb2.GatewaysResponse(cluster_id="c", seen=100, gateways=gateways)
-        node.will(respond)
-    with nn.Client(nn.Context([first.address]), discovery=discovery, hooks=[attempts]) as client:
-        # The leader gets calls once it has answered a probe.
-        assert not discovery or any(reads_at_leader("k") for _ in range(1000))
-        assert (reads_at_leader("k"), set(asked)) == (10 * discovery, {discovery})
-        assert reads_at_leader("m") == reads_at_leader("k", stale=True) == 5 * discovery
-        leader.server.stop(None).wait()
-        assert reads_at_leader("k") <= 1
+    with connect(front, discovery=discovery, hooks=[attempts]) as client:
+        for _ in range(_multiplex.OPEN_AFTER_CALLS - 1):
+            client.put("k", "")
+        assert not front.streams
+        open_stream(client)
+        row = client.get("k")
+        times = [row and row.ts, client.delete("k").ts, client.incr("k").ts, client.txn().ts, client.snapshot()]
+        assert times == 5 * [STREAMED]
+        assert client.put("large", bytes(_multiplex.CALL_MAX_BYTES)).ts == UNARY
+    [stream] = front.streams
+    assert stream.closed.wait(30)
+    assert "\r\nauthorization: Bearer secret\r\n" in stream.head
+    assert ("nomad-leader-hints: 1" in stream.head) == discovery
+    assert all(attempts.counts[name, front.address] == 1 for name in ("Get", "Delete", "Incr", "Txn", "Snapshot"))
 
 
-def test_hints_replace_what_they_overlap_and_are_bounded() -> None:
-    def routes() -> str:
-        return "".join(leaders.address(key.encode()) or "-" for key in "abcdef")
+@both
+@pytest.mark.parametrize("cause", ["option", "old node", "proxy", "rare calls"])
+def test_no_stream_is_opened(front: Front, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
+    if cause == "old node":
+        front.node.listing = kv_pb2.GatewaysResponse(cluster_id="c", seen=100, features=["multiplex"])
+    elif cause == "proxy":
+        monkeypatch.setattr(_multiplex, "_grpc_only_setting", lambda *_: "https_proxy")
+    elif cause == "rare calls":
+        monkeypatch.setattr(_multiplex, "IDLE_LIMIT", 0)
+    with connect(front, multiplexing=cause != "option") as client:
+        assert stays_unary(client)
+    assert not front.streams
 
-    leaders = Leaders()
-    leaders.set_nodes(kv_pb2.Gateway(node=name, address=name) for name in "123")
-    for each in (hint("e", "", "3"), hint("", "b", "1"), hint("c", "e", "2"), hint("d", "a", "1")):
-        leaders.learn(each)
-    assert routes() == "1-2233"
-    leaders.learn(hint("b", "d", "3"))
-    assert routes() == "133-33"
-    leaders.forget(b"f")
-    leaders.learn(hint("", "b", "unknown"))
-    assert routes() == "-33---"
-    keys = [f"z{i}" for i in range(HINTS_MAX + 10)]
-    for key in keys:
-        leaders.learn(hint(key, key + "\0", "1"))
-    assert HINTS_MAX - 2 <= sum(bool(leaders.address(key.encode())) for key in keys) <= HINTS_MAX
+
+@pytest.mark.parametrize("name", ["grpc_proxy", "https_proxy", "http_proxy"])
+def test_a_proxy_rules_out_a_stream_where_grpc_would_use_it(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr("os.environ", {name: "http://proxy.example"})
+    addresses = ["db.example:7300", "127.0.0.1:7300"]
+    context = nn.Context(addresses, tls=True)
+    assert [_multiplex._grpc_only_setting(address, context) for address in addresses] == [name, None]
+
+
+@both
+@pytest.mark.parametrize(
+    "head",
+    [
+        b"",
+        HEAD.replace(b"200", b"502"),
+        HEAD.replace(b"application/grpc", b"text/html"),
+        HEAD.replace(b"OK", b"OK\r\ngrpc-status: 16"),
+        HEAD.replace(b"Transfer-Encoding: chunked", b"Content-Length: 0"),
+    ],
+    ids=["silence", "status", "type", "error", "buffered"],
+)
+def test_calls_stay_unary_after_a_refusal(front: Front, monkeypatch: pytest.MonkeyPatch, head: bytes) -> None:
+    monkeypatch.setattr(_multiplex, "OPEN_TIMEOUT", 30 if head else 0.5)
+    front.head = head
+    with connect(front) as client:
+        until(lambda: stays_unary(client) and front.streams)
+        assert front.streams[0].closed.wait(30)
+        assert stays_unary(client)
+    assert [stream.requests for stream in front.streams] == [[]]
+
+
+@both
+def test_calls_stay_unary_after_a_stream_that_has_never_responded(
+    front: Front, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Call, "answer", lambda call: call.stream.cut())
+    with connect(front) as client:
+        until(lambda: stays_unary(client) and front.streams and front.streams[0].requests)
+        assert stays_unary(client)
+    assert len(front.streams) == 1
+
+
+@both
+def test_each_call_has_its_own_result_in_any_order(front: Front, start: Start) -> None:
+    order = random.Random(1)
+    with connect(front) as client:
+        start(open_stream, client).result()
+        for _ in range(5):
+            reads = {key: start(client.get, key) for key in (b"held%d" % number for number in range(20))}
+            calls = [front.next_held() for _ in reads]
+            order.shuffle(calls)
+            for call in calls:
+                call.answer()
+                assert reads[call.message.get.key].result().value == call.message.get.key
+    assert len(front.streams) == 1
+
+
+@both
+def test_each_call_has_its_own_error_and_its_retry_is_unary(front: Front, start: Start) -> None:
+    def fail(status: grpc.StatusCode, **fields: Any) -> Future[Any]:
+        put = start(client.put, "held", "")
+        call = front.next_held()
+        error = error_pb2.Error(**fields)
+        call.stream.respond(kv_pb2.SingleResult(index=call.position, status=status.value[0], error=error))
+        return put
+
+    unchanged = error_pb2.OUTCOME_NOTHING_CHANGED
+    with connect(front) as client:
+        start(open_stream, client).result()
+        assert type(fail(grpc.StatusCode.PERMISSION_DENIED, outcome=unchanged).exception()) is nn.PermissionDeniedError
+        assert (
+            type(fail(grpc.StatusCode.UNKNOWN, outcome=error_pb2.OUTCOME_UNKNOWN).exception()) is nn.UnknownOutcomeError
+        )
+        assert fail(grpc.StatusCode.UNAVAILABLE, outcome=unchanged, retryable=True).result().ts == UNARY
+    assert len(front.streams) == 1
+
+
+ENDS: dict[str, Callable[[Stream], None]] = {
+    "last": lambda stream: stream.respond(last=True),
+    "cut": Stream.cut,
+    "last chunk": lambda stream: stream.write(b"0\r\n\r\n"),
+    "garbage": lambda stream: stream.write(frame(b"\xff")),
+}
+
+
+@both
+@pytest.mark.parametrize("end", ENDS)
+def test_unanswered_writes_are_in_doubt_unless_the_node_ends_the_stream(front: Front, start: Start, end: str) -> None:
+    attempts = Attempts()
+    with connect(front, hooks=[attempts]) as client:
+        start(open_stream, client).result()
+        attempts.counts.clear()
+        puts = [start(client.put, "held", "") for _ in range(3)]
+        answered, *unanswered = (front.next_held() for _ in puts)
+        answered.answer()
+        ENDS[end](answered.stream)
+        assert sorted(put.result().ts for put in puts) == [UNARY, UNARY, STREAMED]
+        assert attempts.counts["Put", front.address] == (3 if end == "last" else 5)
+        assert answered.stream.closed.wait(30)
+        start(open_stream, client).result()
+    repeated = sorted((put.id.sequence, put.id.retry) for put in front.node.requests if put.key == b"held")
+    assert repeated == sorted((call.message.put.id.sequence, end != "last") for call in unanswered)
+
+
+@both
+def test_a_timeout_retires_the_stream_and_spares_its_other_calls(front: Front, start: Start) -> None:
+    with connect(front, attempt_timeout=50) as client:
+        start(open_stream, client).result()
+        patient = start(client.get, "held long")
+        slow = front.next_held()
+        hasty = start(client.get, "held briefly", timeout=0.5)
+        late = front.next_held()
+        assert type(hasty.exception()) is nn.UnavailableError
+        assert late.message.timeout_ms < 500 < slow.message.timeout_ms
+        assert start(client.put, "k", "").result().ts == UNARY
+        late.answer()
+        slow.answer()
+        assert patient.result().value == b"held long"
+        assert late.stream.closed.wait(30)
+
+
+@both
+def test_an_idle_stream_is_closed_instead_of_used(front: Front, monkeypatch: pytest.MonkeyPatch) -> None:
+    with connect(front) as client:
+        open_stream(client)
+        monkeypatch.setattr(_multiplex, "IDLE_LIMIT", 0)
+        assert client.put("k", "").ts == UNARY
+        assert front.streams[0].closed.wait(30)
+
+
+@both
+def test_calls_beyond_the_limit_are_unary(front: Front, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (_multiplex_socket, _multiplex_transport):
+        monkeypatch.setattr(module, "UNANSWERED_MAX", 2)
+    with connect(front) as client:
+        start(open_stream, client).result()
+        puts = [start(client.put, "held", "") for _ in range(3)]
+        front.next_held(), front.next_held()
+        first = next(as_completed(puts))
+        assert first.result().ts == UNARY
+    assert all(type(put.exception()) is nn.UnknownOutcomeError for put in puts if put is not first)
+
+
+@both
+def test_a_write_leaves_the_stream_of_a_silent_gateway(
+    new_front: Callable[[], Front], start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_liveness, "INTERVAL", 0.01)
+    monkeypatch.setattr(_liveness, "SILENCE_LIMIT", 0.3)
+    silent, other = new_front(), new_front()
+    other.node.listing = kv_pb2.GatewaysResponse(cluster_id="c", seen=100)
+    with nn.Client(nn.Context([silent.address, other.address]), timeout=60, attempt_timeout=59) as client:
+        start(open_stream, client).result()
+        silent.node.listing, silent.node.on_probe = BROKEN, hang
+        until(lambda: start(client.put, "held", "").result(20) and not silent.held.empty())
+    sent = silent.next_held().message.put
+    sent.id.retry = True
+    assert other.node.requests[-1] == sent
+
+
+@both
+def test_a_new_token_gets_a_new_stream(front: Front, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_pool, "RELOAD_INTERVAL", 0.01)
+    monkeypatch.setattr(_pool, "DRAIN_INTERVAL", 0.01)
+    path = tmp_path / "app.toml"
+    path.write_text(f'gateways = ["{front.address}"]\ntoken = "old"')
+    with nn.connect(path) as client:
+        open_stream(client)
+        path.write_text(path.read_text().replace("old", "new"))
+        until(lambda: client.put("k", "").ts == STREAMED and front.streams[-1].requests and len(front.streams) == 2)
+        assert "Bearer new" in front.streams[1].head
+        assert front.streams[0].closed.wait(30)
+
+
+@both
+def test_hints_on_a_stream_are_learned(front: Front) -> None:
+    with connect(front) as client:
+        open_stream(client)
+        response = kv_pb2.MultiplexResponse(leaders=[kv_pb2.LeaderHint(node="n2")])
+        front.streams[0].write(frame(response.SerializeToString()))
+        client.put("k", "")
+        leaders = client._pool.leaders
+        assert leaders
+        leaders.set_nodes([kv_pb2.Gateway(node="n2", address="leader")])
+        assert leaders.address(b"k") == "leader"
+
+
+@both
+def test_threads_share_a_tls_stream(new_front: Callable[..., Front], start: Start, tmp_path: Path) -> None:
+    def read(worker: int) -> None:
+        for number in range(20):
+            key = f"{worker}/{number}".encode().ljust(4000)
+            row = client.get(key)
+            assert row
+            assert row.value == key
+
+    tls, certificate = server_tls(tmp_path)
+    front = new_front(tls)
+    with nn.Client(nn.Context([front.address], gateway_ca=f"# Zürich\n{certificate}"), timeout=60) as client:
+        start(open_stream, client).result()
+        # A call that is unary, because the socket is full, needs the same result.
+        front.node.respond = lambda get: kv_pb2.GetResponse(row=kv_pb2.Row(value=get.key))
+        for worker in [start(read, worker) for worker in range(8)]:
+            worker.result()
+    assert len(front.streams) == 1
+
+
+@pytest.mark.parametrize("fault", ["name", "issuer", "default roots"])
+def test_a_stream_verifies_the_certificate(new_front: Callable[..., Front], tmp_path: Path, fault: str) -> None:
+    tls, ca = server_tls(tmp_path, "DNS:other.example" if fault == "name" else "IP:127.0.0.1")
+    trusted = {"name": ca, "issuer": self_signed(tmp_path)[1], "default roots": None}[fault]
+    endpoint = Endpoint(new_front(tls).address, _multiplex._tls_context(ssl.SSLContext, trusted), (), None)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        _multiplex_socket.SocketStream.open(endpoint, 30)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        asyncio.run(TransportStream.open(endpoint, 30))
+
+
+def test_a_stream_that_was_cut_while_idle_puts_no_write_in_doubt(front: Front) -> None:
+    with connect(front) as client:
+        open_stream(client)
+        front.streams[0].cut()
+        assert front.streams[0].closed.wait(30)
+        assert client.put("k", "").ts == UNARY
+    assert not front.node.requests[-1].id.retry
+
+
+def test_a_call_that_fills_the_socket_is_completed_and_others_are_unary(front: Front, start: Start) -> None:
+    with connect(front) as client:
+        start(open_stream, client).result()
+        stream: Any = next(iter(client._pool._gateways.values())).multiplexer._current[False]
+        stream._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        front.streams[0].set_reading(False)
+        puts = [start(client.put, "k", bytes(7000)) for _ in range(20)]
+        assert next(as_completed(puts)).result().ts == UNARY
+        front.streams[0].set_reading(True)
+        assert {put.result().ts for put in puts} == {UNARY, STREAMED}
+        assert start(client.put, "k", "").result().ts == STREAMED
+    assert not any(put.id.retry for put in front.node.requests)
+
+
+@pytest.mark.parametrize("interrupt", [KeyboardInterrupt, TimeoutError])
+def test_a_signal_handler_can_call_and_interrupt_without_stopping_other_threads(
+    front: Front, start: Start, interrupt: type[BaseException]
+) -> None:
+    def handle(*_: object) -> None:
+        assert client.put("k", "").ts == UNARY
+        assert start(client.put, "k", "").result().ts == STREAMED
+        raise interrupt
+
+    def send_signal() -> Any:
+        call = front.next_held()
+        signal.pthread_kill(main_thread, signal.SIGUSR1)
+        return call
+
+    main_thread = threading.get_ident()
+    previous = signal.signal(signal.SIGUSR1, handle)
+    try:
+        with connect(front) as client:
+            open_stream(client)
+            start(open_stream, client).result()
+            abandoned = start(send_signal)
+            with pytest.raises(interrupt):
+                client.get("held")
+            abandoned.result().answer()
+            open_stream(client)
+            row = client.get("next")
+            assert row
+            assert row.value == b"next"
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+
+def test_tasks_share_requests_and_a_cancellation_affects_only_its_call(front: Front) -> None:
+    async def scenario() -> None:
+        async with aio.Client(nn.Context([front.address]), timeout=60) as client:
+            while (await client.put("k", "")).ts != STREAMED:
+                pass
+            [stream] = front.streams
+            stream.requests.clear()
+            keys = [b"held", *(b"%d" % number for number in range(REQUEST_MAX_CALLS + 2)), b"unsent"]
+            sent, *reads, unsent = (asyncio.create_task(client.get(key)) for key in keys)
+            asyncio.get_running_loop().call_soon(unsent.cancel)
+            assert [row and row.value for row in await asyncio.gather(*reads)] == keys[1:-1]
+            assert [len(request.calls) for request in stream.requests] == [1, REQUEST_MAX_CALLS, 2]
+            sent.cancel()
+            await asyncio.wait([sent])
+            front.next_held().answer()
+            row = await client.get("next")
+            assert row
+            assert (row.value, front.streams) == (b"next", [stream])
+
+    asyncio.run(scenario())
+
+
+def test_a_full_request_fits_in_the_limit_of_a_node() -> None:
+    call = kv_pb2.SingleCall(put=kv_pb2.PutRequest(value=bytes(_multiplex.CALL_MAX_BYTES)), timeout_ms=60_000)
+    assert kv_pb2.MultiplexRequest(calls=[call] * REQUEST_MAX_CALLS).ByteSize() < 1 << 20
+
+
+@pytest.mark.parametrize("size", [0, 100, 125, 126, _multiplex.CALL_MAX_BYTES])
+@pytest.mark.parametrize("timeout_ms", [1, 128, 59_000])
+def test_a_call_is_encoded_as_protobuf_would(size: int, timeout_ms: int) -> None:
+    put = kv_pb2.PutRequest(value=bytes(size))
+    expected = kv_pb2.MultiplexRequest(calls=[kv_pb2.SingleCall(put=put, timeout_ms=timeout_ms)])
+    encoded = encode_call(kv_pb2.SingleCall.PUT_FIELD_NUMBER, put.SerializeToString(), timeout_ms)
+    assert kv_pb2.MultiplexRequest.FromString(encoded) == expected
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_decoder_does_not_depend_on_the_boundaries_of_chunks_and_reads(seed: int) -> None:
+    generator = random.Random(seed)
+
+    def split(data: bytes) -> list[bytes]:
+        cuts = [0, *sorted(generator.sample(range(1, len(data)), generator.randrange(40))), len(data)]
+        return [data[start:end] for start, end in itertools.pairwise(cuts)]
+
+    rows = [kv_pb2.GetResponse(row=kv_pb2.Row(value=generator.randbytes(generator.randrange(40)))) for _ in range(10)]
+    responses = [kv_pb2.MultiplexResponse(results=[kv_pb2.SingleResult(get=row)]) for row in rows]
+    responses.append(kv_pb2.MultiplexResponse())
+    body = b"".join(response.ByteSize().to_bytes(5) + response.SerializeToString() for response in responses)
+    chunks = (b"%X%b\r\n%b\r\n" % (len(part), generator.choice([b"", b";a=b"]), part) for part in split(body))
+    decoder = ResponseDecoder()
+    assert [response for data in split(HEAD + b"".join(chunks)) for response in decoder.feed(data)] == responses
+
+
+@pytest.mark.parametrize(
+    "body",
+    [b"-1\r\n", b"fffffffff\r\n", b"5\r\n\1\0\0\0\0\r\n", b"5\r\n\0\xff\0\0\0\r\n", b"0" * (64 << 10)],
+    ids=["negative chunk", "large chunk", "compressed", "large message", "long line"],
+)
+def test_the_decoder_bounds_its_input(body: bytes) -> None:
+    with pytest.raises(ValueError, match=r"invalid size|too large|overlong"):
+        list(ResponseDecoder().feed(HEAD + body))

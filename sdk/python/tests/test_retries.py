@@ -106,6 +106,16 @@ def test_a_partial_snapshot_advances_or_restarts_with_all_its_keys(node: Node, c
     assert {keys.start for keys in snapshots[-1].reading} == {b"a", b"b", b"c"}
 
 
+def test_a_snapshot_call_reads_a_single_key_unless_the_node_omits_it(node: Node, client: nn.Client) -> None:
+    row = kv_pb2.GetResponse(row=kv_pb2.Row(value=b"v"))
+    results = [(110, row), (120, kv_pb2.GetResponse()), (120, None)]
+    node.will(*(kv_pb2.SnapshotResponse(at=at, partial=True, got=got) for at, got in results), row)
+    rows = client.transaction(lambda txn: [txn.get(key) for key in "abc"])
+    assert [each and each.value for each in rows] == [b"v", None, b"v"]
+    assert [request.get for request in node.received(kv_pb2.SnapshotRequest)] == [b"a", b"b", b"c"]
+    assert node.received(kv_pb2.GetRequest) == [kv_pb2.GetRequest(key=b"c", at=120)]
+
+
 def test_a_partial_snapshot_sends_many_earlier_reads_only_to_advance(node: Node, client: nn.Client) -> None:
     same, later = (kv_pb2.SnapshotResponse(at=at, partial=True) for at in (110, 120))
     row = kv_pb2.GetResponse()

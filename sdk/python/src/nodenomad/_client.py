@@ -44,7 +44,7 @@ class Client(Session[ThreadRuntime]):
         breaker_threshold: The number of consecutive transport failures that opens a gateway's circuit breaker.
         breaker_cooldown: The time between probes of a gateway whose breaker is open, while another gateway works.
         gzip: Whether to compress writes of 64 KiB or more.
-        multiplexing: Whether concurrent single-key calls can share an RPC.
+        multiplexing: Whether small calls can use a lasting stream to each gateway, instead of one RPC each.
         hooks: Callbacks for metrics and tracing.
     """
 

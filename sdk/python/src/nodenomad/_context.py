@@ -79,6 +79,10 @@ class Context:
         """Whether the client can call this address without sending its token over a network in plaintext."""
         return _host(address) is not None and (self.encrypted or not self.token or is_loopback(address))
 
+    def allows_proxy(self, address: str) -> bool:
+        """A proxy from the environment could read a plaintext token, and cannot reach a loopback address."""
+        return self.encrypted and not is_loopback(address)
+
 
 class ContextFile:
     """A context file that can be replaced while a client uses it. Not thread-safe."""

@@ -248,10 +248,6 @@ class AttemptError(Exception):
                     report = None
         return cls(gateway, error.code(), error.details() or error.code().name, report)
 
-    def copy(self) -> AttemptError:
-        gateway, _, text = str(self).partition(": ")
-        return AttemptError(gateway, self.status, text, self.report)
-
     @property
     def changed_nothing(self) -> bool:
         return self.report is not None and self.report.outcome == error_pb2.OUTCOME_NOTHING_CHANGED

@@ -6,14 +6,13 @@ from collections.abc import Callable
 import grpc
 
 from ._breaker import Breaker
-from ._context import Context, is_loopback
+from ._context import Context
 from ._errors import AttemptError
 from ._leaders import Leaders
 from ._liveness import Liveness
 from ._multiplex import Multiplexer
+from ._multiplex_protocol import MAX_MESSAGE_BYTES
 from ._runtime import ChannelOptions, Metadata, Runtime
-
-MAX_MESSAGE_BYTES = 80 << 20
 
 
 def channel_options(address: str, context: Context) -> ChannelOptions:
@@ -31,8 +30,7 @@ def channel_options(address: str, context: Context) -> ChannelOptions:
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.use_local_subchannel_pool", 1),
-        # A proxy from the environment could read a plaintext token, and cannot reach this host's loopback addresses.
-        ("grpc.enable_http_proxy", int(context.encrypted and not is_loopback(address))),
+        ("grpc.enable_http_proxy", int(context.allows_proxy(address))),
     ]
 
 
@@ -61,7 +59,7 @@ class Gateway:
         self.metadata: Metadata = (("authorization", f"Bearer {context.token}"),) if context.token else ()
         self.breaker = breaker
         self.liveness = Liveness(runtime, self, lambda: other_than(self), lambda: withdraw(self))
-        self.multiplexer = Multiplexer(runtime, self, leaders)
+        self.multiplexer = Multiplexer(runtime, address, context, self.metadata, leaders)
         self.ready = False
         # Until when other gateways are preferred, because this one has reported that it reaches no quorum.
         self.avoided_until = float("-inf")
@@ -71,9 +69,10 @@ class Gateway:
         self.probe_error: AttemptError | None = None
 
     def reconnect(self) -> None:
-        """Ends all requests in progress, by replacing the channel."""
+        """Ends all requests in progress, by replacing the channel and closing the multiplexed streams."""
         old, self.channel = self.channel, self._open_channel()
         old.close()
+        self.multiplexer.disconnect()
         if self._closed:
             self.channel.close()
 

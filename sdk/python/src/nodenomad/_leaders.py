@@ -6,10 +6,11 @@ hint costs one hop, and the response corrects it.
 
 import bisect
 import contextlib
+import operator
 import random
 import threading
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -18,15 +19,18 @@ from ._runtime import Metadata, Trailers
 
 HINTS_MAX = 4096
 WANTS_HINTS: Metadata = (("nomad-leader-hints", "1"),)
+_KEYED_WRITES = (kv_pb2.PutRequest, kv_pb2.DeleteRequest, kv_pb2.IncrRequest)
+_START = operator.attrgetter("start")
 
 
-def routing_key(request: object) -> bytes | None:
+def routing_key(request: Any) -> bytes | None:
     """Returns the key whose leader executes a request, if there is one."""
-    if isinstance(request, kv_pb2.GetRequest):
+    # A failing `isinstance` is slow for a message class.
+    if type(request) is kv_pb2.GetRequest:
         return None if request.consistency == kv_pb2.CONSISTENCY_STALE else request.key
-    if isinstance(request, kv_pb2.SnapshotRequest):
+    if type(request) is kv_pb2.SnapshotRequest:
         return request.reading[0].start if request.reading else None
-    return request.key if isinstance(request, kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrRequest) else None
+    return request.key if type(request) in _KEYED_WRITES else None
 
 
 class _Hint(NamedTuple):
@@ -53,6 +57,8 @@ class Leaders:
 
     def address(self, key: bytes) -> str:
         """Returns the gateway of the key's leader, or an empty string."""
+        if not self._hints:
+            return ""
         with self._lock:
             index, found = self._find(key)
             return self._addresses.get(self._hints[index].node, "") if found else ""
@@ -84,5 +90,5 @@ class Leaders:
 
     def _find(self, key: bytes) -> tuple[int, bool]:
         """Returns the position of the first hint that ends after the key, and whether that hint contains the key."""
-        index = bisect.bisect_right(self._hints, key, key=lambda hint: hint.start)
+        index = bisect.bisect_right(self._hints, key, key=_START)
         return (index - 1, True) if index and self._hints[index - 1].ends_after(key) else (index, False)

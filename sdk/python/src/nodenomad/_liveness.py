@@ -1,14 +1,15 @@
 """Liveness probes, which end the attempts at a frozen or unreachable gateway before their timeout.
 
 A shorter attempt timeout would repeat the requests of a node that is merely slow. Instead, a gateway that has attempts
-pending and has stopped responding gets a gRPC health check on the same connection. A node answers that without a
+pending and has stopped responding gets a health check on its gRPC connection. A node answers that without a
 quorum, and outside the user's rate limit. The gateway is silent if the probe stays unanswered while another gateway
 answers a later one, which rules out a pause of the client or of its network.
 
 Only attempts that can be repeated are abandoned, and only one per call. A wrong verdict thus costs one attempt.
 
 The library ends a blocking call only if its channel closes, and its futures start a thread for each call. The attempts
-are therefore abandoned together, and only while no *patient* request, which must not be ended, uses the channel.
+are therefore abandoned together, and only while no *patient* request, which must not be ended, uses the channel. That
+includes the attempts on the gateway's `Multiplex` streams.
 """
 
 import contextlib

@@ -24,7 +24,6 @@ GATEWAYS = Method("/nomad.v1.Kv/Gateways", kv_pb2.GatewaysRequest, kv_pb2.Gatewa
 GET_MANY = Method("/nomad.v1.Kv/GetMany", kv_pb2.GetManyRequest, kv_pb2.GetManyResponse)
 EXPIRE = Method("/nomad.v1.Kv/Expire", kv_pb2.ExpireRequest, kv_pb2.ExpireResponse)
 BATCH = Method("/nomad.v1.Kv/Batch", kv_pb2.BatchRequest, kv_pb2.BatchResponse)
-MULTIPLEX = Method("/nomad.v1.Kv/Multiplex", kv_pb2.MultiplexRequest, kv_pb2.MultiplexResponse)
 COUNT = Method("/nomad.v1.Kv/Count", kv_pb2.CountRequest, kv_pb2.CountResponse)
 DELETE_PREFIX = Method("/nomad.v1.Kv/DeletePrefix", kv_pb2.DeletePrefixRequest, kv_pb2.DeletePrefixResponse)
 

@@ -1,210 +1,157 @@
-"""Request batching: concurrent single-key calls to one gateway share a `Multiplex` RPC.
+"""Multiplexing: the small calls to one gateway share a lasting `Multiplex` stream, which saves most of their CPU time.
 
-A few calls go alone and at once. While they are in flight, further calls form a group, which leaves at the next
-response, or when it is full. The group then holds back later calls until its own first response. If no response comes,
-as from a stalled shard, the group leaves after `HOLD_LIMIT`, and the unanswered calls no longer count.
-
-A group carries only first attempts, so each call keeps its own retry loop, write ID, deadline and hooks. First attempts
-all have their gateway's token. A group accepts no call once it is being sent, so a read never gets a result from before
-its start. test_multiplex.py guards these rules.
+A stream carries only first attempts, so each call keeps its own retry loop, write ID, deadline and hooks. First
+attempts all have their gateway's token. No call waits for a stream: one opens in the background once a gateway gets
+enough calls to repay it, and calls are unary until then. test_multiplex.py guards these rules.
 """
 
 import functools
-import threading
+import math
+import os
+import ssl
 import time
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
-from typing import Any, Protocol
+import weakref
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
 
+from ._context import Context
 from ._errors import AttemptError
 from ._leaders import WANTS_HINTS, Leaders
-from ._methods import DELETE, GET, INCR, MULTIPLEX, PUT
+from ._methods import DELETE, GET, INCR, PUT, SNAPSHOT, TXN
+from ._multiplex_protocol import Endpoint, MultiplexStream, encode_call
 from ._proto import kv_pb2
-from ._runtime import Channel, Metadata, Method, Runtime, Serializable, Signal
+from ._runtime import Metadata, Method, Runtime, Serializable, log
 
-# Higher than in the other SDKs: with fewer callers, a group costs a Python client more CPU time than it saves.
-ALONE_MAX = 16
-HOLD_LIMIT = 0.002
-# Together, these keep a request below the node's limit of 1 MiB.
-GROUP_MAX_CALLS = 128
-SHARED_CALL_MAX_BYTES = 7 << 10
-# How long calls go alone after a proxy has refused the method.
+FEATURE = "multiplex_stream"
+CALL_MAX_BYTES = 7 << 10
+# A stream with its TLS handshake costs about as much as it saves in this many calls.
+OPEN_AFTER_CALLS = 8
+OPEN_TIMEOUT = 2.0
+# How long calls stay unary after a stream could not be opened or has not worked.
 REFUSAL_PAUSE = 60.0
+# Half the time after which a node ends an idle stream.
+IDLE_LIMIT = 5.0
 
-# The fields of `SingleCall` and `SingleResult`.
-_FIELDS: dict[object, str] = {GET: "get", PUT: "put", DELETE: "delete", INCR: "incr"}
+# The name of each method's field in `SingleResult` and `SingleCall`, and its number in `SingleCall`.
+_FIELDS: dict[object, tuple[str, int]] = {
+    method: (method.name.lower(), kv_pb2.SingleCall.DESCRIPTOR.fields_by_name[method.name.lower()].number)
+    for method in (GET, PUT, DELETE, INCR, TXN, SNAPSHOT)
+}
 _STATUSES = {status.value[0]: status for status in grpc.StatusCode}
 
 
-class _Gateway(Protocol):
-    address: str
-    channel: Channel
-    metadata: Metadata
-
-
-@dataclass
-class _Counter:
-    calls: int = 0
-
-
-@dataclass(eq=False)
-class _Call:
-    field: str
-    request: kv_pb2.SingleCall
-    deadline: float
-    done: Signal
-    # A response or an `AttemptError`. `None` means that nothing was executed, and that the call must go alone.
-    outcome: Any = None
-
-
-@dataclass
-class _Group:
-    leave: Signal
-    calls: list[_Call] = field(default_factory=list)
-
-
 class Multiplexer:
-    """The groups of one gateway. Thread-safe."""
+    """The streams to one gateway. Thread-safe without a lock: a race at worst opens a stream too early or too late."""
 
-    def __init__(self, runtime: Runtime, gateway: _Gateway, leaders: Leaders | None) -> None:
+    def __init__(
+        self, runtime: Runtime, address: str, context: Context, metadata: Metadata, leaders: Leaders | None
+    ) -> None:
+        # Whether the gateway's latest probe has listed `FEATURE`.
+        self.is_supported = False
         self._runtime = runtime
-        self._gateway = gateway
-        self._leaders = leaders
-        self._lock = threading.Lock()
-        # Counts the calls that hold back others. Each group replaces the counter when it leaves.
-        self._in_flight = _Counter()
-        self._filling: _Group | None = None
-        self._paused_until = float("-inf")
-        # The calls that have no outcome, and whose callers have not given up.
-        self._waiting: set[_Call] = set()
+        self._address = address
+        self._context = context
+        self._metadata = metadata + WANTS_HINTS if leaders else metadata
+        self._on_hint = leaders.learn if leaders else None
+        # The main thread has its own stream, because a signal handler could stop it while it reads for other threads.
+        self._current: dict[bool, MultiplexStream[Any]] = {}
+        self._streams: weakref.WeakSet[MultiplexStream[Any]] = weakref.WeakSet()
+        self._unary_calls = 0
+        self._unary_call_at = -math.inf
+        self._paused_until = -math.inf
+        self._closed = False
 
     async def call[Request: Serializable, Response: Message](
-        self,
-        method: Method[Request, Response],
-        request: Request,
-        timeout: float,
-        alone: Callable[[float], Awaitable[Response]],
-    ) -> Response:
-        """Makes a first attempt. A call that gives up never cancels its group, because other calls depend on it."""
-        name = _FIELDS.get(method)
-        if not name or time.monotonic() < self._paused_until or len(method.serialize(request)) > SHARED_CALL_MAX_BYTES:
-            return await alone(timeout)
-        with self._lock:
-            counter = self._in_flight
-            call = self._join(name, request, timeout) if self._filling or counter.calls >= ALONE_MAX else None
-            if call is None:
-                counter.calls += 1
-        if call is None:
-            try:
-                return await alone(timeout)
-            finally:
-                self._release(counter, 1)
-        try:
-            if not await call.done.wait(timeout):
-                raise AttemptError(self._gateway.address, grpc.StatusCode.DEADLINE_EXCEEDED, "no response in time")
-        finally:
-            with self._lock:
-                self._waiting.discard(call)
-        if isinstance(call.outcome, AttemptError):
-            raise call.outcome
-        response: Response | None = call.outcome
-        return await alone(max(0.001, call.deadline - time.monotonic())) if response is None else response
+        self, method: Method[Request, Response], request: Request, timeout: float
+    ) -> Response | None:
+        """Makes a first attempt. `None` means that nothing was executed, and that the call must be unary."""
+        field = _FIELDS.get(method)
+        if not field or len(encoded := request.SerializeToString()) > CALL_MAX_BYTES or not (stream := self._stream()):
+            return None
+        # This leaves the node time to report why a call has not finished, as it does with a gRPC deadline.
+        timeout_ms = max(1, int(1000 * (timeout - min(0.1, timeout / 10))))
+        name, number = field
+        outcome = await stream.call(encode_call(number, encoded, timeout_ms), timeout)
+        if outcome is None:
+            return None
+        if isinstance(outcome, AttemptError):
+            raise outcome
+        kind: str | None = outcome.WhichOneof("result")
+        if kind == name:
+            response: Response = getattr(outcome, name)
+            return response
+        if kind != "error":
+            raise AttemptError(self._address, grpc.StatusCode.UNAVAILABLE, "the result is of another kind of call")
+        status = _STATUSES.get(outcome.status, grpc.StatusCode.UNKNOWN)
+        raise AttemptError(self._address, status, outcome.error.error, outcome.error)
+
+    def disconnect(self) -> None:
+        """Ends all calls in progress."""
+        self._current.clear()
+        for stream in list(self._streams):
+            stream.close()
 
     def close(self) -> None:
-        """Ends all calls. The event loop can cancel the task of a group before that task has started."""
-        with self._lock:
-            calls = list(self._waiting)
-        for call in calls:
-            self._finish(call, AttemptError.closed(self._gateway.address))
+        self._closed = True
+        self.disconnect()
 
-    def _join(self, name: str, request: Any, timeout: float) -> _Call:
-        """The caller holds the lock."""
-        call = _Call(name, kv_pb2.SingleCall(**{name: request}), time.monotonic() + timeout, self._runtime.signal())
-        group = self._filling or _Group(self._runtime.signal())
-        if not group.calls:
-            self._runtime.spawn("multiplex", functools.partial(self._run, group))
-        group.calls.append(call)
-        self._waiting.add(call)
-        self._filling = group
-        if len(group.calls) == GROUP_MAX_CALLS:
-            self._filling = None
-            group.leave.set()
-        return call
-
-    def _release(self, counter: _Counter, calls: int) -> None:
-        with self._lock:
-            counter.calls -= calls
-            if counter is self._in_flight and self._filling:
-                self._filling.leave.set()
-
-    def _finish(self, call: _Call, outcome: object) -> None:
-        with self._lock:
-            if call in self._waiting:
-                self._waiting.remove(call)
-                call.outcome = outcome
-                call.done.set()
-
-    async def _run(self, group: _Group) -> None:
-        await group.leave.wait(HOLD_LIMIT)
-        with self._lock:
-            if self._filling is group:
-                self._filling = None
-            calls = [call for call in group.calls if call in self._waiting]
-            counter = self._in_flight = _Counter(ALONE_MAX)
-        holds = True
-
-        def release() -> None:
-            nonlocal holds
-            if holds:
-                holds = False
-                self._release(counter, ALONE_MAX)
-
-        error = None
-        try:
-            if len(calls) > 1:
-                await self._send(calls, release)
-        except AttemptError as cause:
-            error = cause
-            if cause.status == grpc.StatusCode.UNIMPLEMENTED:
-                self._paused_until = time.monotonic() + REFUSAL_PAUSE
-        finally:
-            release()
-        for call in calls:
-            # Each retry loop changes its own error.
-            self._finish(call, error and error.copy())
-
-    async def _send(self, calls: list[_Call], on_response: Callable[[], None]) -> None:
-        """Delivers results as they arrive, and then raises the error of the calls that got none."""
-        gateway = self._gateway
+    def _stream(self) -> MultiplexStream[Any] | None:
         now = time.monotonic()
-        for call in calls:
-            # This leaves the node time to report why a call has not finished, as it does with a gRPC deadline.
-            remaining = call.deadline - now
-            call.request.timeout_ms = max(1, int(1000 * (remaining - min(0.1, remaining / 10))))
-        request = kv_pb2.MultiplexRequest(calls=[call.request for call in calls])
-        timeout = max(0.001, max(call.deadline for call in calls) - now)
-        metadata = gateway.metadata + WANTS_HINTS if self._leaders else gateway.metadata
-        reader = gateway.channel.stream(MULTIPLEX, request, metadata, timeout)
-        try:
-            while (response := await reader.read(timeout)) is not None:
-                on_response()
-                if self._leaders:
-                    for hint in response.leaders:
-                        self._leaders.learn(hint)
-                for result in response.results:
-                    if result.index < len(calls):
-                        self._deliver(calls[result.index], result)
-        finally:
-            reader.cancel()
-        raise AttemptError(gateway.address, grpc.StatusCode.UNAVAILABLE, "the response has no result for this call")
+        is_main = self._runtime.blocks_in_main_thread()
+        if stream := self._current.get(is_main):
+            if not stream.retired and now - stream.heard_at < IDLE_LIMIT:
+                return stream
+            self._current.pop(is_main, None)
+            stream.retire()
+            if stream.never_worked:
+                self._paused_until = now + REFUSAL_PAUSE
+        self._unary_calls = self._unary_calls + 1 if now - self._unary_call_at < IDLE_LIMIT else 1
+        self._unary_call_at = now
+        if self._unary_calls >= OPEN_AFTER_CALLS and now >= self._paused_until and self.is_supported:
+            # A success ends this pause.
+            self._paused_until = now + REFUSAL_PAUSE
+            self._runtime.spawn("multiplex", functools.partial(self._open, is_main))
+        return None
 
-    def _deliver(self, call: _Call, result: kv_pb2.SingleResult) -> None:
-        kind = result.WhichOneof("result")
-        if kind == "error":
-            status = _STATUSES.get(result.status, grpc.StatusCode.UNKNOWN)
-            self._finish(call, AttemptError(self._gateway.address, status, result.error.error, result.error))
-        elif kind == call.field:
-            self._finish(call, getattr(result, call.field))
+    async def _open(self, is_main: bool) -> None:
+        try:
+            if setting := _grpc_only_setting(self._address, self._context):
+                raise ConnectionError(f"only gRPC obeys {setting}")
+            tls = _tls_context(ssl.SSLContext, self._context.gateway_ca) if self._context.encrypted else None
+            endpoint = Endpoint(self._address, tls, self._metadata, self._on_hint)
+            stream = await self._runtime.open_multiplex(endpoint, OPEN_TIMEOUT)
+        except OSError as error:
+            log.info("calls to %s stay unary, because no Multiplex stream can be opened: %r", self._address, error)
+            return
+        self._streams.add(stream)
+        self._current[is_main] = stream
+        self._unary_calls, self._paused_until = 0, -math.inf
+        if self._closed:
+            self.disconnect()
+
+
+def _grpc_only_setting(address: str, context: Context) -> str | None:
+    """Returns an environment variable that applies to the gateway's gRPC channel, and that a stream would bypass."""
+    names = ["GRPC_ADDRESS_HTTP_PROXY"]
+    if context.encrypted:
+        names.append("GRPC_SSL_CIPHER_SUITES")
+    if context.allows_proxy(address):
+        names += "grpc_proxy", "https_proxy", "http_proxy"
+    return next(filter(os.environ.get, names), None)
+
+
+@functools.lru_cache(maxsize=4)
+def _tls_context(kind: type[ssl.SSLContext], ca: str | None) -> ssl.SSLContext:
+    """Trusts what the gRPC channel trusts. `kind` is in the cache's key, because gevent can replace it after a fork."""
+    # This protocol requires a valid certificate for the host name.
+    context = kind(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_alpn_protocols(["http/1.1"])
+    if ca:
+        # The comments of a PEM text can have characters that this parameter refuses.
+        context.load_verify_locations(cadata=ca.encode("ascii", "ignore").decode())
+    else:
+        bundled = os.path.join(grpc.__path__[0], "_cython", "_credentials", "roots.pem")
+        context.load_verify_locations(os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH") or bundled)
+    return context

@@ -27,6 +27,7 @@ from ._gateway import Gateway
 from ._hooks import Attempt, Hooks, notify
 from ._leaders import Leaders
 from ._methods import GATEWAYS
+from ._multiplex import FEATURE
 from ._proto import kv_pb2
 from ._runtime import Runtime, log
 
@@ -282,6 +283,7 @@ class Pool:
             if response.cluster_id != self._cluster_id:
                 raise AttemptError(source.address, grpc.StatusCode.UNAVAILABLE, "the node belongs to another cluster")
             self._observe(response.seen)
+            source.multiplexer.is_supported = FEATURE in response.features
             if source.retired:
                 return
             if source.context is not self._context:

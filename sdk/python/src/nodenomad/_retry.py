@@ -19,10 +19,11 @@ from google.protobuf.message import Message
 
 from ._breaker import backoff
 from ._errors import AttemptError, ConflictError, Error, ResourceExhaustedError, UnknownOutcomeError
-from ._gateway import MAX_MESSAGE_BYTES, Gateway
+from ._gateway import Gateway
 from ._hooks import Call, Hooks, notify
 from ._leaders import WANTS_HINTS, routing_key
 from ._methods import GATEWAYS, SNAPSHOT
+from ._multiplex_protocol import MAX_MESSAGE_BYTES
 from ._pool import Pool
 from ._proto import error_pb2, kv_pb2
 from ._runtime import Metadata, Method, Runtime, Serializable
@@ -108,16 +109,17 @@ class _Attempts:
     def send[Request: Serializable, Response: Message](
         self, gateway: Gateway, method: Method[Request, Response], request: Request, metadata: Metadata
     ) -> Awaitable[Response]:
-        on_trailers = self._leaders.learn_from if self._leaders else None
-        if on_trailers:
-            metadata += WANTS_HINTS
+        async def exchange(gateway: Gateway, limit: float) -> Response:
+            if self._count == 1 and self._retrier.multiplexing:
+                ends_at = time.monotonic() + limit
+                if (response := await gateway.multiplexer.call(method, request, limit)) is not None:
+                    return response
+                limit = max(0.001, ends_at - time.monotonic())
+            on_trailers = self._leaders.learn_from if self._leaders else None
+            headers = metadata + WANTS_HINTS if on_trailers else metadata
+            return await gateway.channel.call(method, request, limit, headers, self.gzip, on_trailers)
 
-        def alone(limit: float) -> Awaitable[Response]:
-            return gateway.channel.call(method, request, limit, metadata, self.gzip, on_trailers)
-
-        if self._count or not self._retrier.multiplexing:
-            return self.make(gateway, lambda _, limit: alone(limit))
-        return self.make(gateway, lambda g, limit: g.multiplexer.call(method, request, limit, alone))
+        return self.make(gateway, exchange)
 
     async def repeat[T](self, attempt: Callable[[Gateway], Awaitable[T]]) -> T:
         """Makes attempts that are always safe to repeat."""

@@ -17,12 +17,13 @@ use `Runtime.spawn` (see `Pool._drain`).
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import grpc
 from google.protobuf.message import Message
 
 from ._errors import ClosedError
+from ._multiplex_protocol import Endpoint, MultiplexStream
 
 
 class Serializable(Protocol):
@@ -70,7 +71,7 @@ class Channel(Protocol):
     ) -> Response: ...
 
     def stream[Request: Serializable, Response: Message](
-        self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
+        self, method: Method[Request, Response], request: Request, metadata: Metadata
     ) -> Reader[Response]: ...
 
     def close(self) -> None:
@@ -108,6 +109,14 @@ class Runtime(ABC):
     @abstractmethod
     def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Channel:
         """Creates a channel, which connects at its first RPC."""
+
+    @abstractmethod
+    async def open_multiplex(self, endpoint: Endpoint, timeout: float) -> MultiplexStream[Any]:
+        """Returns a stream whose response head has arrived, or raises `OSError`."""
+
+    @abstractmethod
+    def blocks_in_main_thread(self) -> bool:
+        """Whether a wait of the caller blocks the thread that runs signal handlers."""
 
     @abstractmethod
     def signal(self) -> Signal: ...

@@ -12,6 +12,8 @@ import grpc
 from google.protobuf.message import Message
 
 from ._errors import AttemptError
+from ._multiplex_protocol import Endpoint
+from ._multiplex_socket import SocketStream
 from ._runtime import ChannelOptions, Metadata, Method, Runtime, Serializable, Trailers, supervise, target
 from ._stream import Cursor
 
@@ -138,9 +140,9 @@ class _Channel:
         return response
 
     def stream[Request: Serializable, Response: Message](
-        self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
+        self, method: Method[Request, Response], request: Request, metadata: Metadata
     ) -> _Reader[Response]:
-        return _Reader(self._address, self._invoke(self._channel.unary_stream, method, request, timeout, metadata))
+        return _Reader(self._address, self._invoke(self._channel.unary_stream, method, request, None, metadata))
 
     def _unary_stub(self, *method: Any) -> Any:
         return self._channel.unary_unary(*method).with_call
@@ -203,11 +205,18 @@ class ThreadRuntime(Runtime):
     def __init__(self) -> None:
         super().__init__()
         _cooperate_with_gevent()
+        self._main_thread = threading.main_thread().ident
 
     def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> _Channel:
         if credentials is None:
             return _Channel(address, grpc.insecure_channel(target(address), options))
         return _Channel(address, grpc.secure_channel(target(address), credentials, options))
+
+    async def open_multiplex(self, endpoint: Endpoint, timeout: float) -> SocketStream:
+        return SocketStream.open(endpoint, timeout)
+
+    def blocks_in_main_thread(self) -> bool:
+        return threading.get_ident() == self._main_thread
 
     def signal(self) -> _Signal:
         return _Signal()

@@ -68,14 +68,16 @@ class TransactionRun:
         cached = self._rows.get(key)
         # `GetMany` returns the row of a collection, which `Get` refuses.
         if not self._writes.overwrites(key) and (key not in self._rows or (cached and cached.collection)):
-            request = kv_pb2.GetRequest(key=key, at=await self._snapshot(_Reading(Bounds.of_key(key))))
-            self._rows[key] = optional_row(await self._retrier.read(GET, request, self._deadline))
+            at, got = await self._snapshot(_Reading(Bounds.of_key(key)), get=key)
+            if got is None:
+                got = await self._retrier.read(GET, kv_pb2.GetRequest(key=key, at=at), self._deadline)
+            self._rows[key] = optional_row(got)
         return self._writes.overlay(key, self._rows.get(key))
 
     async def get_many(self, keys: list[bytes]) -> list[Row | None]:
         self._check_active()
         if unknown := [key for key in keys if key not in self._rows and not self._writes.overwrites(key)]:
-            at = await self._snapshot(*(_Reading(Bounds.of_key(key)) for key in unknown))
+            at, _ = await self._snapshot(*(_Reading(Bounds.of_key(key)) for key in unknown))
             response = await self._retrier.read(GET_MANY, kv_pb2.GetManyRequest(keys=unknown, at=at), self._deadline)
             self._rows.update(zip(unknown, map(optional_row, response.results), strict=True))
         return [self._writes.overlay(key, self._rows.get(key)) for key in keys]
@@ -87,13 +89,14 @@ class TransactionRun:
         written = {key: await self.get(key) for key in self._writes.written_keys() if key in bounds}
         # Each buffered write can hide one stored row.
         wanted = 0 if limit is None else limit + len(written)
+        at, _ = await self._snapshot(_Reading(bounds, -wanted if reverse else wanted))
         cursor = RangeCursor(
             self._retrier,
             bounds,
             limit=wanted or None,
             reverse=reverse,
             keys_only=False,
-            at=await self._snapshot(_Reading(bounds, -wanted if reverse else wanted)),
+            at=at,
             timeout=max(self._deadline.remaining, 0.001),
             prefer=self._deadline.gateway,
         )
@@ -149,14 +152,15 @@ class TransactionRun:
         following._named = dict.fromkeys(itertools.islice(self._named, _NAMED_MAX if restarts else 0))
         return following
 
-    async def _snapshot(self, *reads: _Reading) -> int:
-        """Returns a timestamp that is fresh for these reads."""
+    async def _snapshot(self, *reads: _Reading, get: bytes = b"") -> tuple[int, kv_pb2.GetResponse | None]:
+        """Returns a timestamp that is fresh for these reads, and the key `get` if a node has read it at that time."""
+        response = None
         while not self._must_restart:
             at, count = self._at, len(self._named)
             added = [read for read in reads if read not in self._named]
             if at and not (self._partial and added):
-                return at
-            response = await (self._extend(at, added) if at else self._first_snapshot(reads))
+                return at, response.got if response and response.at == at and response.HasField("got") else None
+            response = await (self._extend(at, added, get) if at else self._first_snapshot(reads, get))
             # A concurrent read may have named keys that a new timestamp does not cover.
             if self._at == at and (response.at == at or count == len(self._named)):
                 self._named.update(dict.fromkeys(added))
@@ -164,18 +168,18 @@ class TransactionRun:
                 self._at, self._partial = response.at, response.partial
         raise ConflictError("the transaction's snapshot cannot advance, so its function runs again")
 
-    async def _first_snapshot(self, reads: Iterable[_Reading]) -> kv_pb2.SnapshotResponse:
-        request = kv_pb2.SnapshotRequest()
+    async def _first_snapshot(self, reads: Iterable[_Reading], get: bytes) -> kv_pb2.SnapshotResponse:
+        request = kv_pb2.SnapshotRequest(get=get)
         if self._restarts < _RESTARTS_MAX:
             request.reading.extend(read.bounds.encode() for read in (*reads, *self._named))
         return await self._turn.snapshot(request)
 
-    async def _extend(self, at: int, added: list[_Reading]) -> kv_pb2.SnapshotResponse:
+    async def _extend(self, at: int, added: list[_Reading], get: bytes) -> kv_pb2.SnapshotResponse:
         async def request(earlier: list[_Reading]) -> kv_pb2.SnapshotResponse:
             ranges = [read.bounds.encode() for read in added + earlier]
             limits = [read.limit for read in added + earlier]
             message = kv_pb2.SnapshotRequest(
-                extend=at, reading=ranges[: len(added)], earlier=ranges[len(added) :], limits=limits
+                extend=at, reading=ranges[: len(added)], earlier=ranges[len(added) :], limits=limits, get=get
             )
             return await self._retrier.request_snapshot(message, self._deadline)
 

@@ -793,13 +793,18 @@ Global___BatchResult: _TypeAlias = BatchResult  # noqa: Y015
 
 @_typing.final
 class MultiplexRequest(_message.Message):
-    """Lets the concurrent calls of one client share the cost of a gRPC call. The node executes them concurrently and in no
-    order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
-    error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
+    """Lets the calls of one client share a lasting stream, which costs both sides much less than a gRPC call for each. The
+    node executes them concurrently and in no order, each exactly as if it had arrived alone: with its own `WriteId`,
+    permission check, rate limit, result and error. A write can therefore be retried alone or in any other stream.
 
-    If the stream ends with a node's error, the node has executed none of the calls. That error is then the error of this
-    attempt of each call, and is never `conclusive`. If the stream breaks or is cancelled, the results that have arrived
-    are valid, and each other write is in doubt.
+    The node sends the response headers at once. Release 0.5.0 instead waits for the end of the requests, and takes only
+    one, so wait for the headers before using a stream. The node reads no further request while 1,024 calls are pending.
+
+    The node can end a stream at any time. It does so after 10 s without a call, before it stops, and when the stream's
+    credential is no longer valid. After the response with `last`, the calls without a result were not executed. If the
+    stream ends without that response, the results that have arrived are valid, and each other write is in doubt.
+
+    A client without a gRPC library can exchange the same messages in a chunked HTTP/1.1 request and its response.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -830,10 +835,12 @@ class SingleCall(_message.Message):
     PUT_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     INCR_FIELD_NUMBER: _builtins.int
+    TXN_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     timeout_ms: _builtins.int
-    """The time limit of this call, in milliseconds. The deadline of the `Multiplex` call applies if it is earlier, or if
-    this is 0.
+    """The time limit of this call, in milliseconds. That of the stream applies if it is shorter, or if this is 0. A stream
+    without a deadline gives each call 10 s, or the time in its metadata `nomad-timeout-ms`.
     """
     @_builtins.property
     def get(self) -> Global___GetRequest: ...
@@ -843,6 +850,10 @@ class SingleCall(_message.Message):
     def delete(self) -> Global___DeleteRequest: ...
     @_builtins.property
     def incr(self) -> Global___IncrRequest: ...
+    @_builtins.property
+    def txn(self) -> Global___TxnRequest: ...
+    @_builtins.property
+    def snapshot(self) -> Global___SnapshotRequest: ...
     def __init__(
         self,
         *,
@@ -850,13 +861,15 @@ class SingleCall(_message.Message):
         put: Global___PutRequest | None = ...,
         delete: Global___DeleteRequest | None = ...,
         incr: Global___IncrRequest | None = ...,
+        txn: Global___TxnRequest | None = ...,
+        snapshot: Global___SnapshotRequest | None = ...,
         timeout_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request", "snapshot", b"snapshot", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request", "snapshot", b"snapshot", "timeout_ms", b"timeout_ms", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "put", "delete", "incr"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "put", "delete", "incr", "txn", "snapshot"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -864,33 +877,33 @@ Global___SingleCall: _TypeAlias = SingleCall  # noqa: Y015
 
 @_typing.final
 class MultiplexResponse(_message.Message):
-    """The results that are ready. A result never waits for another call, so a slow shard delays only its own keys. A stream
-    that ends without an error has delivered exactly one result for each call.
-    """
+    """The results that are ready. A result never waits for another call, so a slow shard delays only its own keys."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     RESULTS_FIELD_NUMBER: _builtins.int
     LEADERS_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    last: _builtins.bool
+    """The node has ended the stream, and will never execute the calls that have no result."""
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___SingleResult]:
-        """At least one result. All but the last of them add up to less than 64 KiB."""
+        """All but the last of them add up to less than 64 KiB."""
 
     @_builtins.property
     def leaders(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaderHint]:
-        """The leaders of shards to which the node has forwarded calls, if the client has asked for hints. A stream has each
-        hint at most once.
-        """
+        """The leaders of shards to which the node has forwarded calls, if the client has asked for hints."""
 
     def __init__(
         self,
         *,
         results: _abc.Iterable[Global___SingleResult] | None = ...,
         leaders: _abc.Iterable[Global___LeaderHint] | None = ...,
+        last: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leaders", b"leaders", "results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "leaders", b"leaders", "results", b"results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -906,9 +919,11 @@ class SingleResult(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     INCR_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    TXN_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The position of the call in `MultiplexRequest.calls`, from 0."""
+    """The position of the call among all calls of the stream, from 0."""
     status: _builtins.int
     """The gRPC status code with which the call's own method would have ended: 0 unless the result is an `error`."""
     @_builtins.property
@@ -921,6 +936,10 @@ class SingleResult(_message.Message):
     def incr(self) -> Global___IncrResponse: ...
     @_builtins.property
     def error(self) -> _error_pb2.Error: ...
+    @_builtins.property
+    def txn(self) -> Global___TxnResponse: ...
+    @_builtins.property
+    def snapshot(self) -> Global___SnapshotResponse: ...
     def __init__(
         self,
         *,
@@ -930,13 +949,15 @@ class SingleResult(_message.Message):
         delete: Global___DeleteResponse | None = ...,
         incr: Global___IncrResponse | None = ...,
         error: _error_pb2.Error | None = ...,
+        txn: Global___TxnResponse | None = ...,
+        snapshot: Global___SnapshotResponse | None = ...,
         status: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "put", b"put", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "put", b"put", "result", b"result", "snapshot", b"snapshot", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "index", b"index", "put", b"put", "result", b"result", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "index", b"index", "put", b"put", "result", b"result", "snapshot", b"snapshot", "status", b"status", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "put", "delete", "incr", "error"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "put", "delete", "incr", "error", "txn", "snapshot"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
@@ -1449,6 +1470,7 @@ class SnapshotRequest(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
+    GET_FIELD_NUMBER: _builtins.int
     extend: _builtins.int
     """Extends the partial snapshot at this timestamp to `reading`. If the response is `partial`, the transaction continues
     at its timestamp, at which `earlier` is unchanged. Otherwise the transaction must restart.
@@ -1461,6 +1483,8 @@ class SnapshotRequest(_message.Message):
     """A random number that identifies the client. Set it with `ticket`. Without a ticket, set it for a function that has
     conflicted before: it then waits for a turn if its first key is contended.
     """
+    get: _builtins.bytes
+    """A key to read at the new timestamp, which saves a call of `Get`."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyRange]:
         """If not empty, the timestamp is fresh only for these keys, and only their shards need a quorum."""
@@ -1493,10 +1517,11 @@ class SnapshotRequest(_message.Message):
         ticket: _builtins.bytes = ...,
         client: _builtins.int = ...,
         limits: _abc.Iterable[_builtins.int] | None = ...,
+        get: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "earlier", b"earlier", "extend", b"extend", "limits", b"limits", "ranges", b"ranges", "reading", b"reading", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "earlier", b"earlier", "extend", b"extend", "get", b"get", "limits", b"limits", "ranges", b"ranges", "reading", b"reading", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1510,6 +1535,7 @@ class SnapshotResponse(_message.Message):
     PARTIAL_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     QUEUED_FIELD_NUMBER: _builtins.int
+    GOT_FIELD_NUMBER: _builtins.int
     at: _builtins.int
     partial: _builtins.bool
     """The timestamp is fresh only for `reading` and `earlier`. Extend the snapshot before reading other keys."""
@@ -1517,6 +1543,10 @@ class SnapshotResponse(_message.Message):
     """Not empty if the run has a turn, or is queued for one."""
     queued: _builtins.bool
     """The turn has not come yet, and `at` is 0. Repeat the request with `ticket` at once; it keeps its place."""
+    @_builtins.property
+    def got(self) -> Global___GetResponse:
+        """The result for `get`. If it is absent, because the read has failed or the node ignores that field, call `Get`."""
+
     def __init__(
         self,
         *,
@@ -1524,10 +1554,11 @@ class SnapshotResponse(_message.Message):
         partial: _builtins.bool = ...,
         ticket: _builtins.bytes = ...,
         queued: _builtins.bool = ...,
+        got: Global___GetResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["got", b"got"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "partial", b"partial", "queued", b"queued", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "got", b"got", "partial", b"partial", "queued", b"queued", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2267,8 +2298,8 @@ class GatewaysResponse(_message.Message):
         | `allow_accepted`, `skip_renewal` | the node obeys the fields of that name |
         | `incr_ttl` | the node obeys the `ttl_ms` of an increment |
         | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
-
-        Release 0.6.0 adds `feeds` and `previous_values`.
+        | `feeds`, `previous_values` | since 0.6.0: the node has the methods for feeds, and obeys the field of that name |
+        | `multiplex_stream` | since 0.6.0: `Multiplex` takes a stream of requests, and the calls `txn` and `snapshot` |
         | `add` | since 0.6.0: the node has that method, the operations `add` and `put_keeping_ttl`, and `limits` |
         """
 

@@ -12,7 +12,9 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from .._errors import AttemptError, ClosedError
+from .._multiplex_protocol import Endpoint
 from .._runtime import ChannelOptions, Metadata, Method, Runtime, Serializable, Trailers, supervise, target
+from ._multiplex_transport import TransportStream
 
 
 async def _complete[T](address: str, rpc: Awaitable[T]) -> T:
@@ -83,10 +85,10 @@ class _Channel:
         return response
 
     def stream[Request: Serializable, Response: Message](
-        self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
+        self, method: Method[Request, Response], request: Request, metadata: Metadata
     ) -> _Reader[Response]:
         stub = self._open().unary_stream(method.path, method.serialize, method.parse)
-        reader = _Reader(self._address, stub(request, timeout=timeout, metadata=metadata))
+        reader = _Reader(self._address, stub(request, metadata=metadata))
         self._streams.add(reader)
         return reader
 
@@ -168,6 +170,12 @@ class AsyncioRuntime(Runtime):
             return grpc.aio.secure_channel(target(address), credentials, options)
 
         return _Channel(self, address, create)
+
+    async def open_multiplex(self, endpoint: Endpoint, timeout: float) -> TransportStream:
+        return await TransportStream.open(endpoint, timeout)
+
+    def blocks_in_main_thread(self) -> bool:
+        return False
 
     def signal(self) -> _Signal:
         return _Signal()

@@ -1,4 +1,4 @@
-// A cache of leader hints, which lets a single-key call go to a node that need not forward it.
+// A cache of leader hints, which lets a call go to a node that need not forward it.
 //
 // A hint only chooses among the discovered gateways, and only for a first attempt. Every node serves all keys, so a
 // wrong hint costs one hop, and the response corrects it.
@@ -39,12 +39,20 @@ func routingKey(request proto.Message) []byte {
 		if len(r.Reading) > 0 {
 			return r.Reading[0].Start
 		}
-	case *pb.PutRequest:
-		return r.Key
-	case *pb.DeleteRequest:
-		return r.Key
-	case *pb.IncrRequest:
-		return r.Key
+	case *pb.CollectionReadRequest:
+		if !r.Local {
+			return r.Key
+		}
+	case *pb.GetManyRequest:
+		if len(r.Keys) > 0 {
+			return r.Keys[0]
+		}
+	case *pb.TxnRequest:
+		if len(r.Then) > 0 {
+			return r.Then[0].Key
+		}
+	case *pb.PutRequest, *pb.DeleteRequest, *pb.IncrRequest, *pb.ExpireRequest, *pb.CollectionUpdateRequest:
+		return r.(interface{ GetKey() []byte }).GetKey()
 	}
 	return nil
 }

@@ -364,6 +364,29 @@ async fn hints_name_readable_ranges_and_a_stuck_shard_delays_only_its_keys() {
             && unary_hint(&admin, "Kv/Put", &write("m/1")).await == Some(hint("g/secret", "t/secret"))
     })
     .await;
+    let many = proto::GetManyRequest { keys: vec!["m/1".into(), "a".into()], ..Default::default() };
+    let persist = Some(proto::expire_request::Change::Persist(true));
+    let expire = proto::ExpireRequest { key: "m/1".into(), change: persist };
+    let then = vec![proto::Operation {
+        key: "m/2".into(),
+        kind: Some(proto::operation::Kind::Put(proto::PutOperation::default())),
+    }];
+    let add = proto::CollectionUpdateRequest {
+        key: "m/set".into(),
+        operation: proto::CollectionOperation::SetAdd.into(),
+        elements: vec![proto::CollectionElement { name: "a".into(), ..Default::default() }],
+        ..Default::default()
+    };
+    let set = proto::CollectionType::Set.into();
+    let members = proto::CollectionReadRequest { key: "m/set".into(), r#type: set, ..Default::default() };
+    let hints = [
+        unary_hint(&admin, "Kv/GetMany", &many).await,
+        unary_hint(&admin, "Kv/Expire", &expire).await,
+        unary_hint(&admin, "Kv/Txn", &proto::TxnRequest { then, ..Default::default() }).await,
+        unary_hint(&admin, "Collections/Update", &add).await,
+        unary_hint(&admin, "Collections/Read", &members).await,
+    ];
+    assert!(hints.iter().all(|found| *found == Some(hint("g/secret", "t/secret"))), "{hints:?}");
     assert_eq!(unary_hint(&ann, "Kv/Put", &write("p/1")).await, None, "the key is not readable");
     assert_eq!(unary_hint(&plain, "Kv/Put", &write("m/1")).await, None, "the client has not asked");
     assert_eq!(unary_hint(&admin, "Kv/Put", &write("a")).await, None, "n1 is the leader");

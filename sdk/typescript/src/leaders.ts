@@ -1,18 +1,39 @@
-// A cache of leader hints, which lets a single-key call go to a node that need not forward it.
+// A cache of leader hints, which lets a call go to a node that need not forward it.
 //
 // A hint only chooses among the discovered gateways, and only for a first attempt. Every node serves all keys, so a
 // wrong hint costs one hop, and the response corrects it.
 
 import { Consistency, type Gateway, type LeaderHint } from "./generated/nomad/v1/kv.js";
-import { isSingleKey, type Method } from "./rpc.js";
+import type { Method, Request } from "./rpc.js";
 
 export const HINTS_MAX = 4096;
 
 /** The key whose leader executes a request, if there is one. */
 export function routingKey(method: Method, request: unknown): Buffer | undefined {
-  if (method === "snapshot") return (request as { reading: { start: Buffer }[] }).reading[0]?.start;
-  const { key, consistency } = request as { key?: Buffer; consistency?: Consistency };
-  return isSingleKey(method) && consistency !== Consistency.CONSISTENCY_STALE ? key : undefined;
+  switch (method) {
+    case "get": {
+      const { key, consistency } = request as Request<"get">;
+      return consistency === Consistency.CONSISTENCY_STALE ? undefined : key;
+    }
+    case "read": {
+      const { key, local } = request as Request<"read">;
+      return local ? undefined : key;
+    }
+    case "snapshot":
+      return (request as Request<"snapshot">).reading[0]?.start;
+    case "txn":
+      return (request as Request<"txn">).then[0]?.key;
+    case "getMany":
+      return (request as Request<"getMany">).keys[0];
+    case "put":
+    case "delete":
+    case "incr":
+    case "expire":
+    case "update":
+      return (request as Request<typeof method>).key;
+    default:
+      return undefined;
+  }
 }
 
 export class Leaders {

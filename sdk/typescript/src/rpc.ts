@@ -11,7 +11,3 @@ export const RPCS = { ...KvService, ...CollectionsService, ...CoordinationServic
 export type Method = keyof typeof RPCS;
 export type Request<M extends Method> = Parameters<(typeof RPCS)[M]["requestSerialize"]>[0];
 export type Response<M extends Method> = ReturnType<(typeof RPCS)[M]["responseDeserialize"]>;
-
-export function isSingleKey(method: Method): boolean {
-  return method === "get" || method === "put" || method === "delete" || method === "incr";
-}

@@ -2102,9 +2102,10 @@ func (*SingleResult_Snapshot) isSingleResult_Result() {}
 // can be out of date at any time, which is harmless, because every node serves all keys.
 //
 // A client asks for hints with the request metadata `nomad-leader-hints: 1`, which is safe to send to every node. A
-// successful `Get`, `Put`, `Delete` or `Incr` then has this message in the trailer `nomad-leader-bin` if another node
-// leads its key. `Multiplex` has it in its responses. A stale read and a failed call get no hint.
-// `Snapshot` has the hint for the start of `reading`, unless it extends a snapshot.
+// successful `Get`, `Put`, `Delete`, `Incr`, `Expire` or call of `Collections` then has this message in the trailer
+// `nomad-leader-bin` if another node leads its key. `Multiplex` has it in its responses. A stale or local read and a
+// failed call get no hint. `GetMany` has the hint for its first key, `Txn` for the first key of `then`, and `Snapshot`
+// for the start of `reading`, unless it extends a snapshot.
 //
 // A shard's bounds are derived from stored keys. The user therefore gets a hint only for a key that the user is allowed
 // to read, and the range is cut to the prefix of that permission.

@@ -1,4 +1,4 @@
-"""A cache of leader hints, which lets a single-key call go to a node that need not forward it.
+"""A cache of leader hints, which lets a call go to a node that need not forward it.
 
 A hint only chooses among the discovered gateways, and only for a first attempt. Every node serves all keys, so a wrong
 hint costs one hop, and the response corrects it.
@@ -14,12 +14,18 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from ._proto import kv_pb2
+from ._proto import collections_pb2, kv_pb2
 from ._runtime import Metadata, Trailers
 
 HINTS_MAX = 4096
 WANTS_HINTS: Metadata = (("nomad-leader-hints", "1"),)
-_KEYED_WRITES = (kv_pb2.PutRequest, kv_pb2.DeleteRequest, kv_pb2.IncrRequest)
+_KEYED_WRITES = (
+    kv_pb2.PutRequest,
+    kv_pb2.DeleteRequest,
+    kv_pb2.IncrRequest,
+    kv_pb2.ExpireRequest,
+    collections_pb2.CollectionUpdateRequest,
+)
 _START = operator.attrgetter("start")
 
 
@@ -30,6 +36,12 @@ def routing_key(request: Any) -> bytes | None:
         return None if request.consistency == kv_pb2.CONSISTENCY_STALE else request.key
     if type(request) is kv_pb2.SnapshotRequest:
         return request.reading[0].start if request.reading else None
+    if type(request) is kv_pb2.TxnRequest:
+        return request.then[0].key if request.then else None
+    if type(request) is kv_pb2.GetManyRequest:
+        return request.keys[0] if request.keys else None
+    if type(request) is collections_pb2.CollectionReadRequest:
+        return None if request.local else request.key
     return request.key if type(request) in _KEYED_WRITES else None
 
 

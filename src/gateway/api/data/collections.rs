@@ -115,6 +115,9 @@ pub async fn read_elements(
     };
     let source = source(request.at, request.local)?;
     let found = Box::pin(find_collection(&call, &request.key, Some(kind), source, &selection)).await?;
+    if !request.local {
+        call.note_leader(&request.key);
+    }
     let convert = |element| match element {
         Element::Member(name) => proto::CollectionElement { name, value: Bytes::new() },
         Element::Field(name, value) => proto::CollectionElement { name, value },
@@ -144,6 +147,7 @@ pub async fn update(
     match WriteState::from_result(call.host().node(), &result) {
         Ok(WriteState::Committed { stamp, number }) => {
             call.client().observe(stamp);
+            call.note_leader(&request.key);
             Ok(proto::CollectionUpdateResponse { result: number, ts: stamp.0, accepted_copies: 0 })
         }
         Ok(WriteState::Accepted { copies }) => {

@@ -158,6 +158,9 @@ pub async fn get_many(
         results.push(proto::GetResponse { row, pending_writes: 0 });
     }
     call.reserve(size.memory).await?;
+    if let Some(first) = request.keys.first() {
+        call.note_leader(first);
+    }
     Ok(proto::GetManyResponse { results, at: read_at.0 })
 }
 

@@ -202,7 +202,9 @@ pub async fn expire(call: &Call, request: proto::ExpireRequest) -> Result<proto:
     if let Some(accepted_copies) = existed.as_ref().err().and_then(Error::accepted_copies) {
         return Ok(proto::ExpireResponse { existed: false, accepted_copies });
     }
-    Ok(proto::ExpireResponse { existed: existed.or_problem("cannot change the TTL")?, accepted_copies: 0 })
+    let existed = existed.or_problem("cannot change the TTL")?;
+    call.note_leader(&request.key);
+    Ok(proto::ExpireResponse { existed, accepted_copies: 0 })
 }
 
 /// Validates the prefix of a deletion.
@@ -257,6 +259,9 @@ pub async fn txn(call: &Call, request: proto::TxnRequest) -> Result<proto::TxnRe
             return Err(write_problem(CANNOT_COMMIT, &moved, request.id));
         }
         results.as_mut().and_then(Vec::pop);
+    }
+    if let Some(first) = request.then.first() {
+        call.note_leader(&first.key);
     }
     let branch = if otherwise { &request.otherwise } else { &request.then };
     // The transaction has committed, so a failure to obtain its results must not become an error.

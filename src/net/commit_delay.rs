@@ -2,7 +2,8 @@
 //!
 //! Clients that wait for each reply fall into two groups: one is committed while the other queues. Each request then
 //! waits for two commits, and each commit carries half of the clients. After a commit, the queue therefore waits until
-//! most of that commit's clients have sent their next request, so that one commit serves both groups.
+//! that commit's clients have sent their next request, so that one commit serves both groups. A client that the queue
+//! left behind would start a second group again.
 //!
 //! The delay only adds latency if requests arrive independently of the replies. Such requests arrive no faster after a
 //! commit than during it. The queue detects that, and then skips the delay for exponentially more commits.
@@ -15,8 +16,6 @@ use tokio::time::{Instant, timeout_at};
 /// The numbers of clients for which a queue waits. Fewer give no reliable signal. With more, each half already fills a
 /// commit, and it is better to receive the requests of one half during the commit of the other.
 const CLIENTS: RangeInclusive<usize> = 8..=128;
-/// The share of those clients that ends the delay.
-const QUORUM_PERCENT: usize = 90;
 /// The longest delay. It is also no longer than the last commit took, apart from the timer's resolution.
 const DELAY_MAX: Duration = Duration::from_millis(5);
 /// The most commits without a delay after a failed one.
@@ -43,10 +42,10 @@ impl CommitDelay {
     /// Records that a commit of `committed` requests has just ended, and that `queued` requests are waiting.
     pub fn after_commit(&mut self, commit_began: Instant, committed: usize, queued: usize) {
         let (clients, began) = (committed + queued, Instant::now());
-        let target = clients * QUORUM_PERCENT / 100;
-        let is_useful = CLIENTS.contains(&clients) && queued < target && self.skips_left == 0;
+        let is_useful = CLIENTS.contains(&clients) && queued < clients && self.skips_left == 0;
         self.skips_left = self.skips_left.saturating_sub(1);
-        self.current = is_useful.then(|| Delay { began, commit_took: began - commit_began, queued, target });
+        self.current =
+            is_useful.then(|| Delay { began, commit_took: began - commit_began, queued, target: clients });
     }
 
     /// Whether [`CommitDelay::wait_for`] may wait.

@@ -181,17 +181,25 @@ pub(super) async fn receive(
         if body.is_end_stream() {
             return Ok(received.freeze());
         }
-        let allowed = BODY_TIMEOUT + Duration::from_secs((received.len() / BODY_MIN_BYTES_PER_S) as u64);
-        data = match timeout_at(began + allowed, body.frame()).await {
-            Ok(None) => return Ok(received.freeze()),
-            Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
-            Ok(Some(Err(error))) => return Err(incomplete(error)),
-            Err(_) => {
-                return Err(Problem::new(Code::RequestTimeout, "the request body arrives too slowly")
-                    .because(format!("{} bytes arrived in {} s", received.len(), allowed.as_secs())));
-            }
+        let Some(chunk) = next_chunk(&mut body, began, received.len()).await? else {
+            return Ok(received.freeze());
         };
+        data = chunk;
     }
+}
+
+/// Continues an upload of which `received` bytes have arrived since `began`. Returns `None` at the end of the body.
+pub(super) async fn next_chunk(
+    body: &mut Body,
+    began: Instant,
+    received: usize,
+) -> Result<Option<Bytes>, Problem> {
+    let allowed = BODY_TIMEOUT + Duration::from_secs((received / BODY_MIN_BYTES_PER_S) as u64);
+    let frame = timeout_at(began + allowed, body.frame()).await.map_err(|_| {
+        Problem::new(Code::RequestTimeout, "the request body arrives too slowly")
+            .because(format!("{received} bytes arrived in {} s", allowed.as_secs()))
+    })?;
+    Ok(frame.transpose().map_err(incomplete)?.map(|frame| frame.into_data().unwrap_or_default()))
 }
 
 /// Like [`reserve`], for a body that has not been received yet.

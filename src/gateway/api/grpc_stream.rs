@@ -10,9 +10,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::stream::{BoxStream, StreamExt};
 use http_body_util::{BodyExt, StreamBody};
 use prost::Message;
+use tokio::sync::SemaphorePermit;
+use tokio::time::Instant;
 
 use super::call::Call;
-use super::extract::{BODY_DEFAULT_MAX_BYTES, incomplete, reserve_upload, too_large};
+use super::extract::{BODY_DEFAULT_MAX_BYTES, incomplete, next_chunk, reserve_upload, too_large};
 use super::grpc::{
     Encoding, NestedLists, PREFIX_BYTES, SHORT_MAX_BYTES, check_content_type, decode, encode, framed_length,
     frames,
@@ -68,17 +70,25 @@ pub fn serve<R: Message + 'static, G: Send + 'static>(
 }
 
 impl Requests {
-    /// Returns the next request with the context that holds its memory, or `None` after the last. Cancelling this
-    /// function loses a part of the stream.
-    pub async fn next<Q: Message + Default>(
-        &mut self,
-        nested: NestedLists,
-    ) -> Result<Option<(Q, Call)>, Problem> {
+    /// Waits until another request begins, and returns false if the stream ends instead. This function can be cancelled.
+    pub async fn has_next(&mut self) -> Result<bool, Problem> {
+        while self.unread.is_empty() {
+            let Some(frame) = self.body.frame().await else { return Ok(false) };
+            self.unread = frame.map_err(incomplete)?.into_data().unwrap_or_default();
+        }
+        Ok(true)
+    }
+
+    /// Returns the permits for not reading the stream for a while, or `None` if that could stall its connection.
+    pub fn pause(&self) -> Option<Option<[SemaphorePermit<'_>; 2]>> {
+        self.queue.as_deref().map_or(Some(None), |queue| queue.enter().map(Some))
+    }
+
+    /// Returns the request that has begun, with the context that holds its memory. Cancelling this function loses a part of
+    /// the stream.
+    pub async fn next<Q: Message + Default>(&mut self, nested: NestedLists) -> Result<(Q, Call), Problem> {
         let mut framed = BytesMut::with_capacity(SHORT_MAX_BYTES);
         self.read(&mut framed, PREFIX_BYTES).await?;
-        if framed.is_empty() {
-            return Ok(None);
-        }
         let length = framed_length(&framed).unwrap_or(PREFIX_BYTES);
         if length > BODY_DEFAULT_MAX_BYTES {
             return Err(too_large(BODY_DEFAULT_MAX_BYTES));
@@ -89,16 +99,17 @@ impl Requests {
         reserve_upload(owner.body_memory(), self.queue.as_deref(), length).await?;
         self.read(&mut framed, length).await?;
         let request = decode(&owner, framed.freeze(), self.encoding, BODY_DEFAULT_MAX_BYTES, nested).await?;
-        Ok(Some((request, owner)))
+        Ok((request, owner))
     }
 
     /// Extends `buffer` to `length` bytes, or to the end of the body.
     async fn read(&mut self, buffer: &mut BytesMut, length: usize) -> Result<(), Problem> {
         buffer.reserve(length - buffer.len());
+        let began = Instant::now();
         while buffer.len() < length {
             if self.unread.is_empty() {
-                let Some(frame) = self.body.frame().await else { break };
-                self.unread = frame.map_err(incomplete)?.into_data().unwrap_or_default();
+                let Some(chunk) = next_chunk(&mut self.body, began, buffer.len()).await? else { break };
+                self.unread = chunk;
             }
             buffer.put((&mut self.unread).take(length - buffer.len()));
         }

@@ -33,13 +33,18 @@ impl Admission {
         protocol: Protocol,
         is_urgent: bool,
     ) -> Result<OwnedSemaphorePermit, Problem> {
-        if let Some(Err(refusal)) = caller.map(|caller| caller.check_rate(protocol, 1, is_urgent)) {
-            let mut problem = Problem::new(Code::RateLimited, "too many requests").because(refusal.message);
-            problem.retry_after_ms = Some(refusal.retry_after_ms);
-            return Err(problem);
-        }
+        caller.map(|caller| check_rate(caller, protocol, is_urgent)).transpose()?;
         let permits = if caller.is_some() { &self.requests } else { &self.anonymous_requests };
         let permit = Arc::clone(permits).try_acquire_owned();
         permit.map_err(|_| Problem::new(Code::Overloaded, "the node has too many open requests"))
     }
+}
+
+/// Counts one request toward the rate limit of its user.
+pub fn check_rate(caller: &Caller, protocol: Protocol, is_urgent: bool) -> Result<(), Problem> {
+    caller.check_rate(protocol, 1, is_urgent).map_err(|refusal| {
+        let mut problem = Problem::new(Code::RateLimited, "too many requests").because(refusal.message);
+        problem.retry_after_ms = Some(refusal.retry_after_ms);
+        problem
+    })
 }

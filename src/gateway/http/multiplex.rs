@@ -29,10 +29,10 @@ use axum::routing::post;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use prost::Message as _;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::sleep;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::timeout;
 
-use super::admission::Admission;
+use super::admission::{Admission, check_rate};
 use super::authenticate::still_accepts;
 use super::{grpc, respond};
 use nodenomad_api::grpc::NestedLists;
@@ -59,7 +59,7 @@ const NESTED_LISTS: NestedLists = &[&[1], &[6, 7]];
 /// The memory and the permit of one call, which it holds until its result has been sent.
 struct Resources {
     call: Call,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A call that was not admitted has no resources, because no permit would bound them.
@@ -69,6 +69,8 @@ type Ended = (proto::SingleResult, Option<Resources>);
 struct CallReader {
     shared: Call,
     admission: Arc<Admission>,
+    /// Lends the stream's own permit to one call at a time.
+    own_permit: Arc<Semaphore>,
     requests: Requests,
     results: mpsc::Sender<Ended>,
     /// The calls of the latest request that have not started, and the context that holds its memory.
@@ -102,7 +104,8 @@ fn start(
     let (results, receiver) = mpsc::channel(MULTIPLEX_PENDING_MAX);
     let (mut report_end, end) = oneshot::channel();
     let (exec, waiting) = (shared.host().exec(), (Vec::new().into_iter(), shared.clone()));
-    let reader = CallReader { shared, admission, requests, results, waiting, next_index: 0 };
+    let own_permit = Arc::new(Semaphore::new(1));
+    let reader = CallReader { shared, admission, own_permit, requests, results, waiting, next_index: 0 };
     drop(exec.spawn(async move {
         tokio::select! {
             biased;
@@ -135,7 +138,6 @@ async fn serve_calls(reader: CallReader) -> Result<(), Problem> {
                 Some(Err(problem)) => break Err(problem),
                 None => break Ok(()),
             },
-            () = sleep(MULTIPLEX_IDLE_TIMEOUT), if running.is_empty() => break Ok(()),
         }
     };
     while running.next().await.is_some() {}
@@ -149,16 +151,23 @@ impl CallReader {
             let Some(single) = self.waiting.0.next() else {
                 // Releases the memory of the previous request.
                 self.waiting.1 = self.shared.clone();
-                let Some((request, memory)) = self.requests.next(NESTED_LISTS).await? else { break };
+                if !self.has_next_request().await? {
+                    break;
+                }
+                let (request, memory) = self.requests.next(NESTED_LISTS).await?;
                 self.waiting = (self.check(request)?.into_iter(), memory);
                 continue;
             };
-            let Ok(result_slot) = self.results.clone().reserve_owned().await else { break };
+            let Some(result_slot) = self.reserve_result().await else { break };
             let (index, shared) = (self.next_index, &self.shared);
             self.next_index += 1;
-            // The admission of the stream itself counts for its first call.
-            let admit = || self.admission.admit(Some(shared.caller()), Protocol::Grpc, false);
-            let permit = match (index > 0).then(admit).transpose() {
+            let permit = match Arc::clone(&self.own_permit).try_acquire_owned() {
+                // The admission of the stream itself counts for its first call.
+                Ok(own) if index == 0 => Ok(own),
+                Ok(own) => check_rate(shared.caller(), Protocol::Grpc, false).map(|()| own),
+                Err(_) => self.admission.admit(Some(shared.caller()), Protocol::Grpc, false),
+            };
+            let permit = match permit {
                 Ok(permit) => permit,
                 Err(refusal) => {
                     result_slot.send((report(shared, index, Err(refusal)), None));
@@ -179,6 +188,23 @@ impl CallReader {
             return Ok(Some((call, self)));
         }
         Ok(None)
+    }
+
+    /// Returns false if the client ends the stream, or leaves it idle.
+    async fn has_next_request(&mut self) -> Result<bool, Problem> {
+        loop {
+            match timeout(MULTIPLEX_IDLE_TIMEOUT, self.requests.has_next()).await {
+                Ok(has_next) => return has_next,
+                Err(_) if self.results.capacity() == self.results.max_capacity() => return Ok(false),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Waits until the stream may have one more result. Returns `None` if the stream must end instead.
+    async fn reserve_result(&mut self) -> Option<mpsc::OwnedPermit<Ended>> {
+        let _paused = if self.results.capacity() == 0 { self.requests.pause()? } else { None };
+        self.results.clone().reserve_owned().await.ok()
     }
 
     fn check(&self, request: proto::MultiplexRequest) -> Result<Vec<proto::SingleCall>, Problem> {

@@ -19,8 +19,6 @@ pub enum Milestone {
     Queued,
     /// The shard could propose an entry, but waits for the clients of its previous one.
     Delayed,
-    /// The shard waits for its turn among the busy shards of its node.
-    AwaitingRound,
     /// The log entry with the write was handed to Raft.
     Proposed,
     /// The entry is on the leader's disk. Skipped if the followers formed a quorum first.
@@ -33,21 +31,9 @@ pub enum Milestone {
     Answered,
 }
 
-const MILESTONES: [Milestone; 11] = {
+const MILESTONES: [Milestone; 10] = {
     use Milestone::*;
-    [
-        Received,
-        Admitted,
-        Confirmed,
-        Queued,
-        Delayed,
-        AwaitingRound,
-        Proposed,
-        Synced,
-        Committed,
-        Applied,
-        Answered,
-    ]
+    [Received, Admitted, Confirmed, Queued, Delayed, Proposed, Synced, Committed, Applied, Answered]
 };
 const NOT_REACHED: u32 = u32::MAX;
 
@@ -108,7 +94,6 @@ fn stage_name(from: Milestone, to: Milestone) -> &'static str {
         (Confirmed, _) => "read",
         (Queued, _) => "queue",
         (Delayed, _) => "commit_delay",
-        (AwaitingRound, _) => "round",
         (Proposed, Committed) | (Synced, _) => "replicate",
         (Proposed, _) => "fsync",
         (Committed, _) => "apply",
@@ -134,8 +119,8 @@ mod tests {
             stages(&[&write[..], &[(Answered, 28)]].concat()),
             "admission=1 prepare=2 queue=3 fsync=4 replicate=5 apply=6 respond=7"
         );
-        let held_back = [(Queued, 3), (Delayed, 1), (AwaitingRound, 8), (Proposed, 20)];
-        assert_eq!(stages(&held_back), "admission=3 queue=0 commit_delay=5 round=12");
+        let held_back = [(Queued, 3), (Delayed, 1), (Proposed, 8)];
+        assert_eq!(stages(&held_back), "admission=3 queue=0 commit_delay=5");
         assert_eq!(stages(&[(Admitted, 1), (Confirmed, 9), (Answered, 11)]), "admission=1 confirm=8 read=2");
         // The followers were faster than the leader's disk.
         assert!(stages(&[(Queued, 0), (Proposed, 1), (Committed, 9)]).ends_with("queue=1 replicate=8"));

@@ -35,21 +35,14 @@ pub struct Timeline {
     pub is_light: bool,
 }
 
-/// How long the proposer has deliberately held back an entry, so that it has more writes.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct TimedWaits {
-    pub commit_delay: Option<Duration>,
-    /// The wait for the shard's turn among the busy shards of its node.
-    pub round: Option<Duration>,
-}
-
 /// The progress of one log entry on its leader.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryTimes {
     shard: ShardId,
     /// 0 until the entry is appended.
     index: u64,
-    waits: TimedWaits,
+    /// How long the proposer has waited for the clients of the previous entry.
+    commit_delay: Option<Duration>,
     proposed: Instant,
     synced: Option<Instant>,
     committed: Option<Instant>,
@@ -116,10 +109,8 @@ impl Timeline {
     pub fn add_entry(&mut self, entry: EntryTimes) {
         self.entry = Some((entry.shard, entry.index));
         self.follower_fsync_us = entry.follower_fsync_us;
-        let round_began = entry.proposed - entry.waits.round.unwrap_or_default();
         for (milestone, at) in [
-            (Milestone::Delayed, entry.waits.commit_delay.map(|delay| round_began - delay)),
-            (Milestone::AwaitingRound, entry.waits.round.map(|_| round_began)),
+            (Milestone::Delayed, entry.commit_delay.map(|delay| entry.proposed - delay)),
             (Milestone::Proposed, Some(entry.proposed)),
             (Milestone::Synced, entry.synced),
             (Milestone::Committed, entry.committed),
@@ -146,11 +137,11 @@ impl Timeline {
 
 impl EntryTracker {
     /// Starts to track the entry that is about to be proposed.
-    pub fn begin(&self, shard: ShardId, encoded: Bytes, waits: TimedWaits) {
+    pub fn begin(&self, shard: ShardId, encoded: Bytes, commit_delay: Option<Duration>) {
         let times = EntryTimes {
             shard,
             index: 0,
-            waits,
+            commit_delay,
             proposed: Instant::now(),
             synced: None,
             committed: None,

@@ -37,7 +37,7 @@ use nodenomad_net::rpc::{ServeCounts, ServeLimits, serve};
 use nodenomad_net::transport::{Address, Transport};
 use nodenomad_replication::raft::heartbeat::HeartbeatInterval;
 use nodenomad_replication::raft::rate_limit::RateLimiter;
-use nodenomad_replication::replica::{self, ProposalSlots, ReplicaMetrics, ReplicaParts, VoteChecks};
+use nodenomad_replication::replica::{self, ReplicaMetrics, ReplicaParts, VoteChecks};
 use nodenomad_replication::shards::{self, Shards};
 use nodenomad_store::StoreError;
 use nodenomad_wal::{FailureHook, GroupId, Wal, WalError};
@@ -234,7 +234,6 @@ async fn open_replicas(
         raft_counts: Arc::default(),
         vote_checks: VoteChecks::new(peers.clone(), deps.exec, counts.clone()),
         counts,
-        proposal_slots: ProposalSlots::new(deps.exec),
         table_budget: TableBudget::new(deps.budgets.memory_tier),
     });
     convert_replicas(deps).await?;

@@ -3194,7 +3194,7 @@ type SnapshotRequest struct {
 	// With `extend`: how many rows the transaction reads of each range of `reading`, and then of `earlier`. A negative
 	// number counts from the end of its range. 0, or no number, means all rows.
 	Limits []int64 `protobuf:"zigzag64,10,rep,packed,name=limits,proto3" json:"limits,omitempty"`
-	// A key to read at the new timestamp, which saves a call of `Get`.
+	// A key to read at the new timestamp, which saves a call of `Get`. The snapshot must cover the key.
 	Get           []byte `protobuf:"bytes,11,opt,name=get,proto3" json:"get,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -3,9 +3,7 @@
 //! openraft sends a follower a separate request whenever the commit index advances and there is no entry to
 //! send. With sequential writes that is every second request, and each costs a message, a response and a turn
 //! of the Raft core on both nodes. A request that only updates the commit index is therefore delayed briefly.
-//! If entries follow in the meantime, their request is newer and carries the update. If another entry is expected
-//! when the delay ends ([`NextEntry`]), the update waits once more, for as long as a heartbeat would take to carry it. On
-//! a node with many busy shards, the entries of one shard are far apart, and the updates would double the messages.
+//! If entries follow in the meantime, their request is newer and carries the update.
 //!
 //! The delay does not affect correctness. A write that the leader acknowledges is committed whether or not
 //! the followers know it. A follower that needs the commit index immediately, for a session read, requests a
@@ -22,19 +20,15 @@
 //! - Entries are never delayed, dropped or reordered: guarded by
 //!   `tests::entries_are_sent_immediately_and_carry_the_update`.
 //! - A commit index update is sent within a bounded time, even if no entry follows: guarded by
-//!   `tests::update_is_sent_when_no_entry_follows`, `tests::last_update_of_a_stream_is_sent`,
-//!   `tests::update_waits_once_more_for_an_expected_entry`.
+//!   `tests::update_is_sent_when_no_entry_follows`, `tests::last_update_of_a_stream_is_sent`.
 //! - The first request of a stream, which may be a probe, is sent immediately: guarded by
 //!   `tests::probe_is_sent_immediately`.
 //! - A request that a commit may depend on is never delayed: guarded by
 //!   `tests::partial_commit_update_is_sent_immediately`.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{Fuse, Stream, StreamExt, unfold};
-use nodenomad_model::metadata::config::HEARTBEAT_MIN_MS;
 use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -44,24 +38,8 @@ use super::types::{LogId, Types};
 
 /// How long a commit index update waits for an entry to carry it.
 const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(20);
-/// How long it waits in total for an entry that is expected.
-const EXPECTED_ENTRY_DELAY: Duration = Duration::from_millis(HEARTBEAT_MIN_MS);
 
 type Request = AppendEntriesRequest<Types>;
-
-/// Whether the proposer of a shard has writes for another entry, or probably will. Clones share state.
-#[derive(Clone, Default)]
-pub struct NextEntry(Arc<AtomicBool>);
-
-impl NextEntry {
-    pub fn set_expected(&self, is_expected: bool) {
-        self.0.store(is_expected, Ordering::Relaxed);
-    }
-
-    fn is_expected(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// A request and its sequence number among those that openraft has created for this stream.
 pub struct NumberedRequest {
@@ -73,7 +51,6 @@ struct Coalescer<S> {
     requests: Fuse<S>,
     /// The end positions of all requests taken from openraft, which considers them sent.
     ends: RequestEnds,
-    next_entry: NextEntry,
     last_appended: watch::Receiver<u64>,
     /// The index of the last entry that was forwarded, if earlier entries were still uncommitted.
     overlapping: Option<u64>,
@@ -88,7 +65,6 @@ struct Coalescer<S> {
 pub fn coalesce<S>(
     requests: S,
     ends: RequestEnds,
-    next_entry: NextEntry,
     last_appended: watch::Receiver<u64>,
 ) -> impl Stream<Item = NumberedRequest>
 where
@@ -96,16 +72,7 @@ where
 {
     let requests = requests.fuse();
     unfold(
-        Coalescer {
-            requests,
-            ends,
-            next_entry,
-            last_appended,
-            overlapping: None,
-            taken: 0,
-            sent: None,
-            delayed: None,
-        },
+        Coalescer { requests, ends, last_appended, overlapping: None, taken: 0, sent: None, delayed: None },
         Coalescer::next,
     )
 }
@@ -122,18 +89,11 @@ impl<S: Stream<Item = Request> + Unpin> Coalescer<S> {
             }
         }
         loop {
-            let mut next = self.requests.next();
+            let next = self.requests.next();
             let received = match &self.delayed {
                 None => next.await,
-                Some((_, until)) => {
-                    let mut received = timeout_at(*until, &mut next).await;
-                    if received.is_err() && self.next_entry.is_expected() {
-                        received =
-                            timeout_at(*until + EXPECTED_ENTRY_DELAY - COMMIT_UPDATE_DELAY, next).await;
-                    }
-                    // Treat a timeout like the end of the stream: forward the delayed update.
-                    received.unwrap_or(None)
-                }
+                // Treat a timeout like the end of the stream: forward the delayed update.
+                Some((_, until)) => timeout_at(*until, next).await.unwrap_or(None),
             };
             let Some(request) = received else {
                 return self.delayed.take().map(|(request, _)| (request, self));
@@ -202,13 +162,9 @@ mod tests {
     type Channel = (mpsc::UnboundedSender<Request>, std::pin::Pin<Box<dyn Stream<Item = NumberedRequest>>>);
 
     fn stream() -> Channel {
-        stream_with(NextEntry::default())
-    }
-
-    fn stream_with(next_entry: NextEntry) -> Channel {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
-        (sender, Box::pin(coalesce(requests, RequestEnds::default(), next_entry, watch::channel(u64::MAX).1)))
+        (sender, Box::pin(coalesce(requests, RequestEnds::default(), watch::channel(u64::MAX).1)))
     }
 
     #[tokio::test(start_paused = true)]
@@ -239,25 +195,6 @@ mod tests {
         assert_eq!(begin.elapsed(), COMMIT_UPDATE_DELAY, "a later update does not extend the delay");
         sender.send(request(3, 5, 3)).unwrap();
         assert_eq!(indexes(stream.next().await), (3, 5, 3));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn update_waits_once_more_for_an_expected_entry() {
-        let next_entry = NextEntry::default();
-        let (sender, mut stream) = stream_with(next_entry.clone());
-        next_entry.set_expected(true);
-        sender.send(request(0, 3, 0)).unwrap();
-        sender.send(request(3, 3, 3)).unwrap();
-        assert_eq!(indexes(stream.next().await), (0, 3, 0));
-        let early = tokio::time::timeout(COMMIT_UPDATE_DELAY * 3 / 2, stream.next()).await;
-        assert!(early.is_err(), "the update did not wait for the entry");
-        sender.send(request(3, 4, 3)).unwrap();
-        assert_eq!(indexes(stream.next().await), (3, 4, 3));
-
-        let begin = Instant::now();
-        sender.send(request(4, 4, 4)).unwrap();
-        assert_eq!(indexes(stream.next().await), (4, 4, 4));
-        assert_eq!(begin.elapsed(), EXPECTED_ENTRY_DELAY);
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,7 +37,7 @@ use nodenomad_store::Store;
 
 use super::backoff::AppendBackoff;
 use super::catch_up::{CatchUp, CopyPaused};
-use super::commit_update::{self, NextEntry};
+use super::commit_update;
 use super::compression;
 use super::distance::LONG_ROUND_TRIP;
 use super::heartbeat::HeartbeatInterval;
@@ -79,7 +79,6 @@ pub struct Network {
     pub transfers: OutgoingTransfers,
     pub rate_limiter: RateLimiter,
     pub heartbeat: HeartbeatInterval,
-    pub next_entry: NextEntry,
     /// The highest commit index that this replica has ever sent to another. The receiver may already have
     /// served that entry to a client, even if this replica has not applied it yet.
     pub announced_commit: Arc<AtomicU64>,
@@ -275,9 +274,8 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
     {
         let connection: &'s ReplicaConnection = self;
         let (request_ends, mut router) = (RequestEnds::default(), Router::new(self.class));
-        let next_entry = connection.network.next_entry.clone();
         let last_appended = connection.network.last_appended.clone();
-        let admitted = commit_update::coalesce(input, request_ends.clone(), next_entry, last_appended).then(
+        let admitted = commit_update::coalesce(input, request_ends.clone(), last_appended).then(
             move |numbered| async move {
                 let Network { store, transfers, rate_limiter, .. } = &connection.network;
                 let admitted =

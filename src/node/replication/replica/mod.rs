@@ -25,7 +25,6 @@ mod metrics;
 mod write_pause;
 mod split_point;
 mod parking;
-mod proposal_slots;
 mod term_clock;
 mod history_retention;
 mod in_flight;
@@ -91,7 +90,6 @@ use key_sample::KeySample;
 pub use memory_tier::{DiscardProgress, MemoryTier};
 pub use metrics::{ReplicaMetrics, ShardMetrics};
 pub use placement::LEADER_TRANSFER_TIMEOUT;
-pub use proposal_slots::ProposalSlots;
 pub use proposer::PROPOSAL_QUEUE_MAX;
 pub use proposer::newest_timestamp;
 pub use proposer::{Proposer, WriteError};
@@ -130,7 +128,6 @@ pub struct ReplicaParts {
     pub wake_signal: Arc<WakeSignal>,
     pub raft_counts: Arc<RaftMetricSet>,
     pub counts: Arc<ReplicaMetrics>,
-    pub proposal_slots: ProposalSlots,
     pub vote_checks: VoteChecks,
     pub table_budget: Arc<TableBudget>,
 }
@@ -281,7 +278,6 @@ impl Replica {
             transfers: transfers.clone(),
             rate_limiter: parts.rate_limiter.clone(),
             heartbeat: parts.heartbeat.clone(),
-            next_entry: Default::default(),
             announced_commit: Arc::default(),
             tracker: raft_log.entry_tracker().clone(),
             last_appended: raft_log.last_appended(),
@@ -303,7 +299,6 @@ impl Replica {
             parts.exec,
             retention.clone(),
             parts.counts.clone(),
-            parts.proposal_slots.clone(),
         );
         let write_gate = proposer.gate.clone();
         let rounds =

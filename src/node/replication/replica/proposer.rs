@@ -1,7 +1,6 @@
 //! Group commit: batches the writes to a shard that this node leads into Raft log entries.
 //!
-//! Writes that arrive while one entry is in flight are batched into the next entry. They also accumulate
-//! while the shard waits for one of the node's proposal slots ([`super::proposal_slots`]), and during a
+//! Writes that arrive while one entry is in flight are batched into the next entry. They also accumulate during a
 //! short [`CommitDelay`] if the clients of the previous entry are about to write again. Each entry is
 //! built for a specific term, and can never be appended in a later one. Before its first entry of a term, the
 //! leader waits until all earlier entries are applied, so that its timestamps are above every timestamp and
@@ -24,7 +23,7 @@
 //!   `model::shard::evaluate::tests::stale_out_of_bounds_and_invalid_writes_are_rejected`,
 //!   `cluster::node::read_at_a_timestamp_is_repeatable_after_a_restart`.
 //! - A read at a timestamp waits for all entries in flight below it: guarded by
-//!   `cluster::proposal_rounds::overlapping_entries_keep_snapshots_and_counts_across_leader_transfers`.
+//!   `cluster::overlapping_entries::overlapping_entries_keep_snapshots_and_counts_across_leader_transfers`.
 //! - A write gets a timestamp above any that its client had seen at its first attempt, and is rejected if
 //!   that timestamp is too far in the future: guarded by
 //!   `cluster::node::write_timestamp_exceeds_what_its_client_has_seen`.
@@ -38,11 +37,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::clock::time::Timestamp;
-use nodenomad_model::id::ShardId;
 use nodenomad_model::requests::admission::LIGHT_RESERVE;
 use nodenomad_model::requests::stages::Milestone;
 use nodenomad_model::shard::layers::timestamps_of;
@@ -61,12 +60,11 @@ use tokio::time::{Instant, timeout};
 use super::history_retention::HistoryRetention;
 use super::in_flight::{Flight, InFlight};
 use super::metrics::ReplicaMetrics;
-use super::proposal_slots::ProposalSlots;
 use super::term_clock::TermClock;
 use crate::gate::AdmissionGate;
 use crate::raft::group::{ConfirmError, Group, ProposeError};
 use crate::raft::types::decode_entry;
-use crate::stages::{self, EntryTimes, TimedWaits};
+use crate::stages::{self, EntryTimes};
 
 /// Maximum writes queued for one shard's log.
 pub const PROPOSAL_QUEUE_MAX: usize = 8192;
@@ -133,7 +131,6 @@ struct Worker {
     clock: Clock,
     retention: HistoryRetention,
     counts: Arc<ReplicaMetrics>,
-    slots: ProposalSlots,
     gate: AdmissionGate,
     exec: Exec,
     in_flight: watch::Sender<InFlight>,
@@ -162,7 +159,6 @@ impl Proposer {
         exec: Exec,
         retention: HistoryRetention,
         counts: Arc<ReplicaMetrics>,
-        slots: ProposalSlots,
     ) -> Proposer {
         let (jobs, queue) = JobQueue::new(PROPOSAL_QUEUE_MAX);
         let (light_jobs, light) = JobQueue::new(LIGHT_RESERVE);
@@ -175,7 +171,6 @@ impl Proposer {
             clock,
             retention,
             counts,
-            slots,
             gate: gate.clone(),
             exec,
             in_flight: sender,
@@ -344,7 +339,7 @@ struct PendingBatch {
     reserves: Vec<Responder>,
     ceiling: Timestamp,
     commands: Vec<(wire::entry::Kind, Responder)>,
-    waits: TimedWaits,
+    commit_delay: Option<Duration>,
 }
 
 impl Worker {
@@ -366,10 +361,7 @@ impl Worker {
                 self.drain().await;
             }
             let led = self.ready().await;
-            self.group.next_entry().set_expected(led.is_ok());
-            let slot = if led.is_ok() { Some(self.slots.acquire().await) } else { None };
-            let waits = TimedWaits { commit_delay, round: slot.as_ref().and_then(|slot| slot.waited) };
-            let mut pending = PendingBatch { waits, ..PendingBatch::default() };
+            let mut pending = PendingBatch { commit_delay, ..PendingBatch::default() };
             let (max_bytes, max_writes) = (self.max_bytes(), self.gate.entry_writes_max());
             // The oldest write comes first, because it may be too large to follow any other.
             queue.fill(&mut pending, max_bytes, 1);
@@ -378,10 +370,7 @@ impl Worker {
             match led {
                 Ok(term) => {
                     let (began, count) = (Instant::now(), pending.len());
-                    // The other nodes act on commands and on the cluster metadata as soon as they have applied them.
-                    let is_urgent = !pending.commands.is_empty() || self.group.shard() == ShardId::META;
                     self.propose(term, pending, &mut light).await;
-                    self.group.next_entry().set_expected(waits.round.is_some() && !is_urgent);
                     // A full entry gains nothing from more writes.
                     let is_full = !queue.received.is_empty() || max_writes.is_some_and(|max| count >= max);
                     if !is_full && self.in_flight.borrow().entries.is_empty() {
@@ -412,8 +401,7 @@ impl Worker {
         let _ = in_flight.wait_for(|in_flight| in_flight.entries.is_empty()).await;
     }
 
-    /// Waits for everything that an entry needs except a proposal slot, so that no slot is held while
-    /// waiting. Returns the term to propose in.
+    /// Waits for everything that an entry needs. Returns the term to propose in.
     async fn ready(&mut self) -> Result<u64, WriteError> {
         // Backpressure: do not accept writes while flushes cannot keep up.
         self.group.unless_silent(self.store.wait_for_memory()).await;
@@ -471,7 +459,7 @@ impl Worker {
             in_flight.entries.push(flight);
             in_flight.is_stamping = false;
         });
-        self.group.entry_tracker().begin(self.group.shard(), entry.clone(), pending.waits);
+        self.group.entry_tracker().begin(self.group.shard(), entry.clone(), pending.commit_delay);
         let group = self.group.clone();
         let in_flight = self.in_flight.clone();
         Some(async move {

@@ -76,7 +76,6 @@ pub(crate) async fn single_replica() -> Arc<Replica> {
         wake_signal: Arc::default(),
         raft_counts: Arc::default(),
         counts: Arc::default(),
-        proposal_slots: ProposalSlots::new(EXEC),
         table_budget: nodenomad_memory_table::TableBudget::new(1 << 20),
     };
     parts.disk.create_dir(Path::new("replicas")).unwrap();

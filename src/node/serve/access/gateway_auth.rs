@@ -129,9 +129,10 @@ impl GatewayCredential {
             GatewayCredential::Secret { id, created_at_ms, login } => (id, Some(*created_at_ms), *login),
         };
         access.credential(id).is_some_and(|known| {
-            !known.is_expired(now_ms())
+            let now_ms = now_ms();
+            !known.is_expired(now_ms)
                 && created_at_ms.is_none_or(|at_ms| at_ms == known.created_at_ms)
-                && login.is_none_or(|login| !known.has_login_ended(login))
+                && login.is_none_or(|end_ms| now_ms < end_ms && !known.has_login_ended(end_ms))
         })
     }
 }
@@ -259,9 +260,10 @@ mod tests {
     use nodenomad_model::data::key::KeyRange;
     use nodenomad_model::shard::txn::span_of;
     use nodenomad_model::wire::{
-        Operation, Put, ReadSetEntry, Transaction, Write, operation, read_set_entry,
+        CredentialRecord, Operation, Put, ReadSetEntry, Transaction, Write, operation, read_set_entry,
     };
     use nodenomad_net::wire;
+    use prost::Message as _;
 
     use super::*;
 
@@ -286,6 +288,17 @@ mod tests {
             is_allowed.then_some(()).ok_or_else(Failure::default)
         };
         gateway_permissions(body, &mut check).is_ok()
+    }
+
+    #[test]
+    fn a_login_expires_although_its_credential_does_not() {
+        let id = "password.ann".to_owned();
+        let record = CredentialRecord { id: id.clone(), ..CredentialRecord::default() };
+        let mut access = Directory::default();
+        access.set(&SystemKey::Credential(id.clone()), Some(&record.encode_to_vec())).unwrap();
+        let login = GatewayCredential::Secret { id, created_at_ms: 0, login: Some(1_000) };
+        assert!(login.is_valid(&access, || 999));
+        assert!(!login.is_valid(&access, || 1_000));
     }
 
     #[test]

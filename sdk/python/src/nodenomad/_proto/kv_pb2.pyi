@@ -1485,7 +1485,7 @@ class SnapshotRequest(_message.Message):
     conflicted before: it then waits for a turn if its first key is contended.
     """
     get: _builtins.bytes
-    """A key to read at the new timestamp, which saves a call of `Get`."""
+    """A key to read at the new timestamp, which saves a call of `Get`. The snapshot must cover the key."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyRange]:
         """If not empty, the timestamp is fresh only for these keys, and only their shards need a quorum."""

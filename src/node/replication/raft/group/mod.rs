@@ -37,7 +37,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::commit_update::NextEntry;
 use super::log::RaftLog;
 use super::network::Network;
 use super::silence::{Silence, SilenceCause};
@@ -271,11 +270,6 @@ impl Group {
         let mut last_appended = self.log.last_appended();
         // The sender lives as long as the log.
         let _ = last_appended.wait_for(|_| self.entry_tracker().are_all_appended()).await;
-    }
-
-    /// Lets the proposer announce an entry that can carry a commit index update.
-    pub fn next_entry(&self) -> &NextEntry {
-        &self.core.network().next_entry
     }
 
     /// Makes this replica the first and only voter of a new group. Does nothing if the group is already

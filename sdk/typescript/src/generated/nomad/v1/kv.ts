@@ -627,7 +627,7 @@ export interface SnapshotRequest {
    * number counts from the end of its range. 0, or no number, means all rows.
    */
   limits: bigint[];
-  /** A key to read at the new timestamp, which saves a call of `Get`. */
+  /** A key to read at the new timestamp, which saves a call of `Get`. The snapshot must cover the key. */
   get: Buffer;
 }
 

@@ -1,5 +1,5 @@
-//! Concurrent entries of more shards than one proposal round holds (`src/node/replication/replica/proposal_slots.rs`).
-//! Also several entries of one shard in flight (`in_flight.rs` in the same folder).
+//! Concurrent entries of many shards, and several entries of one shard in flight
+//! (`src/node/replication/replica/in_flight.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,9 @@ use nodenomad_simulation::{World, for_seeds, wire_client};
 use tokio::time::{Instant, sleep};
 
 const SHARDS: usize = 32;
-/// Enough shards to fill a round.
 const STALLED_SHARDS: usize = 10;
-/// The longest wait for a slot, and a margin for the resolution of timers.
-const WAIT_MAX: Duration = Duration::from_millis(20 + 5);
+/// For the resolution of timers.
+const MARGIN: Duration = Duration::from_millis(5);
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 const WRITERS: u64 = 8;
 const WRITES_EACH: u64 = 15;
@@ -70,9 +69,8 @@ fn slow_shards_followers_and_links_add_a_bounded_wait() {
         // Wakes the groups.
         latency(&leaders, 2).await;
         let distant = latency(&leaders[..1], 10).await;
-        // Waiting for three other rounds would take about twice the limit.
         let together = latency(&leaders, 10).await;
-        assert!(together < distant + WAIT_MAX, "{together:?} over long links, against {distant:?} alone");
+        assert!(together < distant + MARGIN, "{together:?} over long links, against {distant:?} alone");
 
         world.net.set_latency(Duration::from_millis(1), Duration::from_millis(1));
         latency(&leaders, 2).await;
@@ -88,7 +86,7 @@ fn slow_shards_followers_and_links_add_a_bounded_wait() {
         let stuck = Vec::from_iter(stalled.iter().map(propose));
         sleep(Duration::from_millis(1)).await;
         let first = latency(healthy, 1).await;
-        assert!(first < usual + WAIT_MAX, "{first:?} behind a stalled round, against {usual:?}");
+        assert!(first < usual + MARGIN, "{first:?} behind stalled shards, against {usual:?}");
         let later = latency(healthy, 10).await;
         assert!(later < usual * 3 / 2, "{later:?} beside stalled shards, against {usual:?}");
         assert!(stuck.iter().all(|entry| !entry.is_finished()), "an entry without a quorum has an outcome");

@@ -23,10 +23,7 @@ use super::identity::{Identity, Trust};
     reason = "ring has no post-quantum key exchange, but the alternative adds a large C library"
 )]
 pub fn provider() -> Arc<CryptoProvider> {
-    use rustls::crypto::ring::{default_provider, kx_group};
-    // The default order begins with P-384, which takes more than a millisecond on each side of a handshake.
-    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-    Arc::new(CryptoProvider { kx_groups, ..default_provider() })
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// Returns the root store with the CA of `identity` and the other trusted CAs.

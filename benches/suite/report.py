@@ -163,7 +163,7 @@ def growths(cases: list[list[Result]], is_constant: bool) -> Iterator[tuple[floa
     for small, *_, large in (own for own in map(subjects, cases) if len(own) > 1):
         if small.scaling and small.scaling.is_constant == is_constant:
             cpu, wall = (ratio(large, small, name) for name in [CPU, WALL])
-            # The wall time of one short turn often doubles by chance.
+            # The wall time of one short turn often doubles because of noise.
             yield cpu if is_constant else max(cpu, wall), [label(large), number(cpu), number(wall)]
 
 

@@ -178,7 +178,7 @@ func (s *callStream) wakeSender() {
 	}
 }
 
-// sendRequest sends the oldest calls of the queue. The caller holds the lock, which is released meanwhile.
+// sendRequest sends the oldest calls of the queue. The caller holds the lock, which is released during the send.
 func (s *callStream) sendRequest() {
 	request := &pb.MultiplexRequest{Calls: make([]*pb.SingleCall, min(len(s.queue), requestMaxCalls))}
 	for i := range request.Calls {

@@ -79,7 +79,7 @@ use nodenomad_net::wire::backup_request;
 pub use plan::{Freeze, RestoreOptions, RestorePlan};
 pub use steps::RestoreOutcome;
 
-/// The number of parts that are restored concurrently, and of batches that are verified concurrently.
+/// The number of parts that are restored concurrently.
 const CONCURRENT_PARTS: usize = 4;
 /// The maximum number of collection rows, and of bytes, that one transaction writes.
 const BATCH_ROWS: usize = 4_096;

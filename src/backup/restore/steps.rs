@@ -13,11 +13,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use nodenomad_client::schema::Phase;
 use nodenomad_client::{Effects, Error, StoredRow};
 use nodenomad_model::data::collection::field_expiry::first_expiry_ms;
-use nodenomad_model::data::key::{Key, KeyRange};
+use nodenomad_model::data::key::Key;
 use nodenomad_model::data::row::RowKind;
 use nodenomad_model::jobs::data_job::{OnConflict, RestoreReport};
 use nodenomad_model::metadata::access::Verb;
@@ -26,7 +25,7 @@ use parking_lot::Mutex;
 
 use super::lease::Lease;
 use super::plan::{RestoreOptions, RestorePlan};
-use super::{CONCURRENT_PARTS, RestoreJob, RestoreProgress, RestoreRun, RestoreStep, Source, request_error};
+use super::{RestoreJob, RestoreProgress, RestoreRun, RestoreStep, Source, request_error};
 use crate::catalog::{Definition, drop_view};
 use crate::error::BackupError;
 use crate::graphs::repair_graphs;
@@ -52,13 +51,6 @@ struct Differences {
     rows: u64,
     /// The name of the first key.
     example: Option<String>,
-}
-
-struct ComparedBatch {
-    bytes: u64,
-    /// The first expiry time of each hash with expiring fields.
-    expiries: Vec<(Key, u64)>,
-    missing: Vec<StoredRow>,
 }
 
 impl RestoreJob {
@@ -263,21 +255,24 @@ impl RestoreJob {
 
     async fn differences(&self, run: &RestoreRun<'_>) -> Result<Differences, BackupError> {
         let unwritten = [&run.plan.skipped[..], &run.plan.unchanged[..]].concat();
-        let rows = self.span_rows(run.source, &self.mapping.target()?)?;
-        let batches = stream::try_unfold(rows, async |mut rows| Ok(rows.next().await?.map(|it| (it, rows))));
-        let compared = batches.map_ok(|found| self.compare_batch(found, &unwritten).boxed());
-        let mut compared = compared.try_buffered(CONCURRENT_PARTS).boxed();
+        let mut rows = self.span_rows(run.source, &self.mapping.target()?)?;
         let mut differences = Differences::default();
         let mut bytes = 0;
         let mut first_expiries = BTreeMap::<Key, u64>::new();
-        while let Some(ComparedBatch { bytes: batch_bytes, expiries, mut missing }) =
-            compared.try_next().await?
-        {
-            bytes += batch_bytes;
+        while let Some(mut found) = rows.next().await? {
+            found.retain(|row| !self.mapping.maps_into(row, &unwritten));
+            bytes += found.iter().map(StoredRow::bytes).sum::<usize>() as u64;
+            let expected = found.into_iter().map(|row| self.mapping.map_row(row, self.salt));
+            let expected = expected.collect::<Result<Vec<StoredRow>, Error>>()?;
             if !run.plan.freezes {
                 // The pages of the previous batch's last hash can continue in this batch.
-                first_expiries = first_expiries.pop_last().into_iter().chain(expiries).collect();
+                first_expiries = first_expiries.pop_last().into_iter().collect();
+                for head in expected.iter().filter(|row| row.kind == RowKind::Collection) {
+                    let first_ms = head.value.as_ref().and_then(first_expiry_ms);
+                    first_expiries.extend(first_ms.map(|first_ms| (head.key.clone(), first_ms)));
+                }
             }
+            let mut missing = self.missing(expected).await?;
             let now_ms = self.client.seen().ms();
             missing
                 .retain(|row| first_expiries.get(&owner_of(row)).is_none_or(|first_ms| *first_ms > now_ms));
@@ -286,22 +281,6 @@ impl RestoreJob {
             (run.report)(RestoreStep::Verifying(bytes));
         }
         Ok(differences)
-    }
-
-    async fn compare_batch(
-        &self,
-        mut found: Vec<StoredRow>,
-        unwritten: &[KeyRange],
-    ) -> Result<ComparedBatch, BackupError> {
-        found.retain(|row| !self.mapping.maps_into(row, unwritten));
-        let bytes = found.iter().map(StoredRow::bytes).sum::<usize>() as u64;
-        let expected = found.into_iter().map(|row| self.mapping.map_row(row, self.salt));
-        let expected = expected.collect::<Result<Vec<StoredRow>, Error>>()?;
-        let heads = expected.iter().filter(|row| row.kind == RowKind::Collection);
-        let expiries = heads
-            .filter_map(|head| Some((head.key.clone(), first_expiry_ms(head.value.as_ref()?)?)))
-            .collect();
-        Ok(ComparedBatch { bytes, expiries, missing: self.missing(expected).await? })
     }
 }
 

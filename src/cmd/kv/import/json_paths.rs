@@ -1,9 +1,7 @@
 //! Finds nested values in a JSON record: the field that `--key` names, and the array inside a wrapping object.
 
-use std::borrow::Cow;
-use std::fmt;
+use std::collections::BTreeMap;
 
-use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::options::find_name;
@@ -15,47 +13,20 @@ use nodenomad_view::escape;
 /// The deepest level of a wrapping object at which its array is found.
 const WRAPPER_DEPTH_MAX: usize = 4;
 
-pub type Members<'t> = Vec<(Cow<'t, str>, &'t RawValue)>;
+pub type Members<'t> = Vec<(String, &'t RawValue)>;
 
-/// A name that is copied only if it has escapes.
-#[derive(serde::Deserialize)]
-struct Name<'t>(#[serde(borrow)] Cow<'t, str>);
-
-struct MembersVisitor;
-
-impl<'t> Visitor<'t> for MembersVisitor {
-    type Value = Members<'t>;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a map")
-    }
-
-    fn visit_map<A: MapAccess<'t>>(self, mut object: A) -> Result<Members<'t>, A::Error> {
-        let mut members = Vec::with_capacity(16);
-        while let Some((Name(name), value)) = object.next_entry()? {
-            members.push((name, value));
-        }
-        Ok(members)
-    }
-}
-
-/// Returns the members of an object in the order in which they were written. Of those with one name, the last counts.
+/// Returns the members of an object in the order in which they were written.
 pub fn members(text: &[u8]) -> serde_json::Result<Members<'_>> {
-    let mut parser = serde_json::Deserializer::from_slice(text);
-    let mut members = parser.deserialize_map(MembersVisitor)?;
-    parser.end()?;
+    let object: BTreeMap<String, &RawValue> = serde_json::from_slice(text)?;
+    let mut members: Members<'_> = object.into_iter().collect();
     // The values are slices of `text`, so their addresses give the order.
-    members.sort_unstable_by(|one, other| {
-        one.0.cmp(&other.0).then(other.1.get().as_ptr().cmp(&one.1.get().as_ptr()))
-    });
-    members.dedup_by(|one, other| one.0 == other.0);
-    members.sort_unstable_by_key(|(_, value)| value.get().as_ptr());
+    members.sort_by_key(|(_, value)| value.get().as_ptr());
     Ok(members)
 }
 
 /// Follows a path such as `user.id`. A field whose own name has the dots takes precedence.
 fn find<'t>(object: &Members<'t>, path: &str) -> Option<&'t str> {
-    let names: Vec<&str> = object.iter().map(|(name, _)| &**name).collect();
+    let names: Vec<&str> = object.iter().map(|(name, _)| name.as_str()).collect();
     let field = |name: &str| -> Option<&'t str> { Some(RawValue::get(object[find_name(&names, name)?].1)) };
     field(path).or_else(|| {
         path.match_indices('.').find_map(|(dot, _)| {
@@ -107,7 +78,7 @@ fn largest_array(object: &Members<'_>, depth: usize) -> Option<(usize, String)> 
             _ => return None,
         };
         let is_plain = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphabetic() || c == '_');
-        let step = if is_plain { name.to_string() } else { escape::value(json(name, false).as_bytes()) };
+        let step = if is_plain { name.clone() } else { escape::value(json(name, false).as_bytes()) };
         Some((size, format!(".{step}{rest}")))
     });
     arrays.max()

@@ -1,7 +1,5 @@
 //! Turns the records of a table or of JSON into keys and values. The input can be read any number of times.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use nodenomad_client::schema::Shape;
 use nodenomad_model::data::key::VALUE_MAX_BYTES;
@@ -21,7 +19,7 @@ use crate::output::failure::Failure;
 use crate::output::format::validate_user_key;
 use crate::output::json_text::compact;
 use crate::output::progress::{Progress, Unit};
-use crate::output::ui::Ui;
+use crate::output::ui::{Ui, json};
 
 /// A file whose column types are known.
 pub struct Input<'o> {
@@ -51,10 +49,10 @@ enum Reader {
 }
 
 /// A record of either format.
-struct Record<'r> {
+struct Record {
     key_parts: Vec<String>,
     /// The names, and the values as JSON text. A missing field has no value.
-    fields: Vec<(Cow<'r, str>, Option<Cow<'r, str>>)>,
+    fields: Vec<(String, Option<String>)>,
 }
 
 impl<'o> Input<'o> {
@@ -132,25 +130,26 @@ async fn advance(progress: &mut Progress, bytes: u64) {
 impl Pass<'_> {
     /// Returns the next row or the reason why its record is invalid, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<(ValuePosition, Result<Row, String>)>, Failure> {
-        let Input { options, columns, .. } = self.input;
-        let text;
+        let options = self.input.options;
         let (position, record) = match &mut self.reader {
             Reader::Json(values) => {
-                let Some(next) = values.next().await? else { return Ok(None) };
-                text = next;
+                let Some(text) = values.next().await? else { return Ok(None) };
                 advance(&mut self.progress, values.bytes()).await;
                 (values.position(), Record::from_json(&text, &options.key))
             }
             Reader::Table(table) => {
                 let Some((position, row)) = table.next(options, &|_| {}).await? else { return Ok(None) };
                 advance(&mut self.progress, table.rows.bytes()).await;
-                (position, row.and_then(|cells| Record::from_cells(&cells, &table.header.keys, columns)))
+                (
+                    position,
+                    row.and_then(|cells| Record::from_cells(&cells, &table.header.keys, &self.input.columns)),
+                )
             }
         };
         Ok(Some((position, record.and_then(|record| self.row(record, position)))))
     }
 
-    fn row(&mut self, mut record: Record<'_>, position: ValuePosition) -> Result<Row, String> {
+    fn row(&mut self, mut record: Record, position: ValuePosition) -> Result<Row, String> {
         let ImportOptions { prefix, key: key_names, pad, start, .. } = self.input.options;
         if key_names.is_empty() {
             let number = u128::from(start.unwrap_or(1)) + u128::from(position.number) - 1;
@@ -183,9 +182,14 @@ impl Pass<'_> {
             [(name, value)] if is_whole && name == "value" => {
                 let value = value.as_deref().unwrap_or("null");
                 // A query returns a value that is not JSON as text.
-                serde_json::from_str::<String>(value).unwrap_or_else(|_| value.to_owned()).into_bytes()
+                serde_json::from_str::<String>(value).unwrap_or_else(|_| value.to_owned())
             }
-            _ => record.to_object(),
+            fields => {
+                let members = fields
+                    .iter()
+                    .filter_map(|(name, value)| Some(json(name, false) + ":" + value.as_deref()?));
+                format!("{{{}}}", members.collect::<Vec<String>>().join(","))
+            }
         };
         if value.len() > VALUE_MAX_BYTES {
             return Err(format!("the value has {} bytes, but the limit is {VALUE_MAX_BYTES}", value.len()));
@@ -205,29 +209,11 @@ fn padded(part: &str, pad: Option<u8>) -> Result<String, String> {
     }
 }
 
-impl<'r> Record<'r> {
-    fn to_object(&self) -> Vec<u8> {
-        let members = self.fields.iter().filter_map(|(name, value)| Some((&**name, value.as_deref()?)));
-        let bytes: usize =
-            members.clone().map(|(name, value)| name.len() + value.len() + r#""":,"#.len()).sum();
-        let mut object = Vec::with_capacity(bytes + 1);
-        object.push(b'{');
-        for (name, value) in members {
-            if object.len() > 1 {
-                object.push(b',');
-            }
-            serde_json::to_writer(&mut object, name).expect("a vector grows as needed");
-            object.push(b':');
-            object.extend_from_slice(value.as_bytes());
-        }
-        object.push(b'}');
-        object
-    }
-
-    fn from_cells(cells: &[TextCell], keys: &[usize], columns: &'r [Column]) -> Result<Record<'r>, String> {
-        let mut fields = Vec::with_capacity(columns.len());
+impl Record {
+    fn from_cells(cells: &[TextCell], keys: &[usize], columns: &[Column]) -> Result<Record, String> {
+        let mut fields = Vec::new();
         for (column, cell) in columns.iter().zip(cells).filter(|(column, _)| !column.name.is_empty()) {
-            fields.push((Cow::from(&column.name), column.convert(cell)?.map(Cow::from)));
+            fields.push((column.name.clone(), column.convert(cell)?));
         }
         let key_part = |&at: &usize| match columns[at].is_null(&cells[at]) {
             true => String::new(),
@@ -236,7 +222,7 @@ impl<'r> Record<'r> {
         Ok(Record { key_parts: keys.iter().map(key_part).collect(), fields })
     }
 
-    fn from_json(text: &'r [u8], keys: &[String]) -> Result<Record<'r>, String> {
+    fn from_json(text: &[u8], keys: &[String]) -> Result<Record, String> {
         let members = json_paths::members(text).map_err(|error| {
             // The error counts lines from the start of the record.
             format!(
@@ -246,9 +232,7 @@ impl<'r> Record<'r> {
         })?;
         let key_part = |key: &String| json_paths::key_part(&members, key);
         let key_parts = keys.iter().map(key_part).collect::<Result<Vec<String>, String>>()?;
-        let compacted =
-            |json: &'r str| if json.starts_with(['{', '[']) { compact(json).into() } else { json.into() };
-        let fields = members.into_iter().map(|(name, value)| (name, Some(compacted(value.get()))));
+        let fields = members.into_iter().map(|(name, value)| (name, Some(compact(value.get()))));
         Ok(Record { key_parts, fields: fields.collect() })
     }
 }

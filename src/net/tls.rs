@@ -13,7 +13,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, Error, NamedGroup, RootCertStore, ServerConfig};
 
 use super::identity::{Identity, Trust};
 
@@ -23,7 +23,10 @@ use super::identity::{Identity, Trust};
     reason = "ring has no post-quantum key exchange, but the alternative adds a large C library"
 )]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    use rustls::crypto::ring::{default_provider, kx_group};
+    // A client sends a key share for the first group. P-384 is only for the servers of other products.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    Arc::new(CryptoProvider { kx_groups, ..default_provider() })
 }
 
 /// Returns the root store with the CA of `identity` and the other trusted CAs.
@@ -86,7 +89,11 @@ pub fn server_for(
     chain: &[CertificateDer<'static>],
     identity: &Identity,
 ) -> Result<ServerConfig, Error> {
-    let builder = ServerConfig::builder_with_provider(Arc::clone(provider));
+    // rustls would choose P-384 even if the client has sent a share for another group. That costs a round trip, and
+    // more than a millisecond of CPU time on each side. RFC 8446 requires every client to support P-256.
+    let mut provider = CryptoProvider::clone(provider);
+    provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+    let builder = ServerConfig::builder_with_provider(Arc::new(provider));
     let builder =
         builder.with_protocol_versions(&[&rustls::version::TLS13])?.with_client_cert_verifier(clients);
     let mut config = builder.with_single_cert(chain.to_vec(), key(identity))?;
@@ -94,4 +101,30 @@ pub fn server_for(
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
     Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::UnixTime;
+    use rustls::{ClientConnection, HandshakeKind, ServerConnection};
+
+    use super::*;
+    use crate::identity::{Authority, SERVER_NAME};
+    use nodenomad_model::id::NodeId;
+
+    #[test]
+    fn a_server_accepts_the_first_key_share_of_a_client() {
+        let (now_ms, trust) = (UnixTime::now().as_secs() * 1000, Trust::default());
+        let node = Authority::create("blue", now_ms).unwrap().issue_node(NodeId(1), now_ms).unwrap();
+        let config = server(&provider(), roots(&node, &trust).unwrap(), &chain(&node, &trust), &node);
+        let mut server = ServerConnection::new(Arc::new(config.unwrap())).unwrap();
+        let config = client(std::slice::from_ref(&node.ca_der), None).unwrap();
+        let mut client = ClientConnection::new(Arc::new(config), SERVER_NAME.try_into().unwrap()).unwrap();
+        let mut hello = Vec::new();
+        client.write_tls(&mut hello).unwrap();
+        server.read_tls(&mut &hello[..]).unwrap();
+        server.process_new_packets().unwrap();
+        assert_eq!(server.handshake_kind(), Some(HandshakeKind::Full));
+        assert_eq!(server.negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
+    }
 }

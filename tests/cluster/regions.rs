@@ -246,3 +246,22 @@ fn appends_are_compressed_only_between_regions() {
         assert!(took >= Duration::from_millis(500), "{took:?}");
     });
 }
+
+#[test]
+fn a_client_reaches_a_leader_whose_handshake_outlasts_the_connect_timeout() {
+    for_seeds(
+        "a_client_reaches_a_leader_whose_handshake_outlasts_the_connect_timeout",
+        [1],
+        |world| async move {
+            let near = world.start_cluster(3).await;
+            world.pin_leaders(&near).await;
+            world.transfer_all_leaders(&near, 2).await;
+            near.put(b"a", "1").await.unwrap();
+            let (address, far) = world.client_of("far", &[0]).await;
+            world.net.set_region_round_trip(Duration::from_millis(700));
+            world.net.set_region(&address, "ap");
+            world.net.set_region(&world.machine(2).address, "eu");
+            assert_eq!(far.get(b"a").await.unwrap().unwrap().value, "1");
+        },
+    );
+}

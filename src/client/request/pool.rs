@@ -1,15 +1,16 @@
 //! A connection pool with one connection per member, opened on demand.
 //!
 //! All calls to a member share one pipelined connection. Callers that wait for the same connection attempt
-//! share its failure. A closed connection is never returned. Once a member's ID is known, the peer must
-//! authenticate with that ID. The pool does not choose members; it only records which members failed to
-//! respond to their last request ("suspect").
+//! share its failure. An attempt continues when its caller gives up, so that a later call reaches a distant member.
+//! A closed connection is never returned. Once a member's ID is known, the peer must authenticate with that ID. The pool
+//! does not choose members; it only records which members failed to respond to their last request ("suspect").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fair_semaphore::FairSemaphore;
@@ -80,19 +81,18 @@ impl Pool {
         {
             return Err(cause.clone()); // The attempt that this caller waited for has failed.
         }
-        let opened = self.open(address, Some(node)).await;
+        let (opening, target) = (self.open(address, Some(node)), Arc::downgrade(&slot));
+        let attempt = self.exec.spawn(async move {
+            let opened = opening.await?;
+            Ok(match target.upgrade() {
+                Some(slot) => slot.ready().unwrap_or_else(|| slot.install(opened)),
+                None => opened.caller,
+            })
+        });
+        let opened: Result<Caller, Cause> = attempt.await.unwrap_or(Err(Cause::Abandoned));
         slot.attempts.fetch_add(1, Ordering::SeqCst);
-        match opened {
-            Ok((_, caller)) => {
-                *slot.ready.lock() = Some(caller.clone());
-                *connecting = None;
-                Ok(caller)
-            }
-            Err(cause) => {
-                *connecting = Some(cause.clone());
-                Err(cause)
-            }
-        }
+        *connecting = opened.as_ref().err().cloned();
+        opened
     }
 
     /// The connection to a member, if one is open.
@@ -112,20 +112,22 @@ impl Pool {
 
     /// Connects to any node at `address`, and stores the connection under the node's authenticated ID.
     pub(crate) async fn connect_and_identify(&self, address: &Address) -> Result<NodeId, Cause> {
-        let (peer, caller) = self.open(address, None).await?;
-        let Peer::Node(node) = peer else { return Err(Cause::Nameless { address: address.clone() }) };
-        *self.slot(node).ready.lock() = Some(caller);
+        let opened = self.open(address, None).await?;
+        let &Peer::Node(node) = opened.caller.connection().peer() else {
+            return Err(Cause::Nameless { address: address.clone() });
+        };
+        self.slot(node).install(opened);
         Ok(node)
     }
 
     /// Opens a connection that the pool does not keep.
-    pub(crate) async fn connect(
+    pub(crate) fn connect(
         &self,
         address: &Address,
         expect: Option<NodeId>,
-    ) -> Result<Arc<dyn Connection>, Cause> {
-        let connected = self.transport.connect(address, Class::Client, expect).await;
-        connected.map_err(|source| Cause::Connect { address: address.clone(), source: Arc::new(source) })
+    ) -> impl Future<Output = Result<Arc<dyn Connection>, Cause>> + use<> {
+        let (connecting, address) = (self.transport.connect(address, Class::Client, expect), address.clone());
+        connecting.map_err(|source| Cause::Connect { address, source: Arc::new(source) })
     }
 
     /// Records whether a member responded to its last request.
@@ -211,21 +213,34 @@ impl Pool {
         Arc::clone(self.slots.lock().entry(node).or_default())
     }
 
-    async fn open(&self, address: &Address, expect: Option<NodeId>) -> Result<(Peer, Caller), Cause> {
-        let begin = Instant::now();
-        let connection = self.connect(address, expect).await?;
-        let peer = connection.peer().clone();
-        let caller = Caller::open(connection, self.exec)
-            .await
-            .map_err(|source| Cause::Open { address: address.clone(), source: Arc::new(source) })?;
-        if let Peer::Node(node) = &peer {
-            *self.slot(*node).connect_time.lock() = begin.elapsed();
+    /// The transport limits the duration of the attempt.
+    fn open(
+        &self,
+        address: &Address,
+        expect: Option<NodeId>,
+    ) -> impl Future<Output = Result<Opened, Cause>> + use<> {
+        let (begin, connecting) = (Instant::now(), self.connect(address, expect));
+        let (address, exec) = (address.clone(), self.exec);
+        async move {
+            let caller = Caller::open(connecting.await?, exec).await;
+            let caller = caller.map_err(|source| Cause::Open { address, source: Arc::new(source) })?;
+            Ok(Opened { caller, took: begin.elapsed() })
         }
-        Ok((peer, caller))
     }
 }
 
+/// A new connection.
+struct Opened {
+    caller: Caller,
+    took: Duration,
+}
+
 impl Slot {
+    fn install(&self, Opened { caller, took }: Opened) -> Caller {
+        *self.connect_time.lock() = took;
+        self.ready.lock().insert(caller).clone()
+    }
+
     fn ready(&self) -> Option<Caller> {
         let ready = self.ready.lock();
         ready.as_ref().filter(|caller| !caller.is_closed() && !caller.connection().is_superseded()).cloned()

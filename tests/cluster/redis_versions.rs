@@ -1,17 +1,31 @@
 //! The versions that batched Redis commands leave.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use bytes::Bytes;
 use futures_util::future::{join, join_all};
+use futures_util::{StreamExt, TryStreamExt};
 use nodenomad_client::{Change, ChangeKind, Client, Watch};
+use nodenomad_model::clock::time::Timestamp;
+use nodenomad_model::data::collection::list::List;
+use nodenomad_model::data::collection::{Collection, PageNumber, Pages};
 use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::data::row::RowKind;
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use tokio::time::sleep;
 
 /// The usual segments of a simulation are too small for a commit with a full log of versions.
 const LARGE_SEGMENT_BYTES: u64 = 16 << 20;
+
+struct StoredPages(BTreeMap<PageNumber, Bytes>);
+
+impl Pages for StoredPages {
+    fn page(&self, number: PageNumber) -> Option<Bytes> {
+        self.0.get(&number).cloned()
+    }
+}
 
 fn describe(change: &Change) -> String {
     let name = change.key.name().escape_ascii();
@@ -112,6 +126,41 @@ fn a_watch_sees_each_push_and_each_blocked_pop() {
         let mut connection = gateways.connect(1).await.unwrap();
         assert_eq!(changes_during(&client, connection.pipeline(&pipeline)).await, ["[d]"; 300]);
         assert_eq!(send(2, "LLEN d").await, [RespReply::Integer(300)]);
+    });
+}
+
+#[test]
+fn consecutive_writes_of_a_paged_collection_share_their_pages() {
+    for_seeds("consecutive_writes_of_a_paged_collection_share_their_pages", [1], |world| async move {
+        world.segment_bytes.set(LARGE_SEGMENT_BYTES);
+        let client = world.start_cluster(3).await;
+        let gateways = RedisGateways::new(&world);
+        world.transfer_all_leaders(&client, 0).await;
+        sleep(Duration::from_secs(2)).await;
+        let mut connection = gateways.connect(0).await.unwrap();
+        let push = split_args(&format!("RPUSH c {}", "x".repeat(200)));
+        connection.pipeline(&vec![push.clone(); 100]).await.unwrap();
+        let start = client.fresh_snapshot().await.unwrap().at();
+        let pipeline = [vec![push.clone(); 20], vec![split_args("SET a 1")], vec![push; 30]].concat();
+        let mut watch = client.watch(KeyRange::user(), None).await.unwrap();
+        connection.pipeline(&pipeline).await.unwrap();
+
+        let mut seen = Vec::new();
+        let mut page_stamps = BTreeSet::new();
+        for _ in 0..50 {
+            let snapshot = client.snapshot(watch.next().await.unwrap().unwrap().stamp);
+            let rows = snapshot.stored(KeyRange::user(), Timestamp::ZERO).try_concat().await.unwrap();
+            let (pages, keys): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.kind == RowKind::Page);
+            page_stamps.extend(pages.iter().map(|row| row.stamp).filter(|stamp| *stamp > start));
+            let head = keys.last().unwrap().value.clone().unwrap();
+            let pages = pages.iter().map(|row| (row.key.page_number().unwrap(), row.value.clone().unwrap()));
+            let pages = Box::new(StoredPages(pages.collect()));
+            let mut list = List::open(Some(&head.slice(..head.len() - 8)), pages).unwrap();
+            seen.push((list.range(0..list.len()).unwrap().len(), keys.len()));
+        }
+        // The write of `a` ends the first run, and shares its last timestamp.
+        assert_eq!(seen, [vec![(120, 1); 19], vec![(120, 2)], vec![(150, 2); 30]].concat());
+        assert_eq!(page_stamps.len(), 2);
     });
 }
 

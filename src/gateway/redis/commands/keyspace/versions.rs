@@ -4,12 +4,16 @@
 //! writes a key that an earlier unit has written, the keyspace logs the writes of each unit. The commit groups the units
 //! into [layers](nodenomad_model::shard::layers), so every snapshot shows the state after some unit.
 //!
+//! Consecutive units that change only one paged collection form a *run*. Each still gets a version of the head, and thereby
+//! an event, but all these versions hold the state after the run. The run thus writes each of its pages once.
+//!
 //! A unit that cannot have a layer fails with [`Error::Invalid`], and its job then commits alone or command by command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use nodenomad_client::{Cause, Error};
+use nodenomad_model::data::collection::may_have_pages;
 use nodenomad_model::data::key::Key;
 use nodenomad_model::data::row::RowKind;
 
@@ -35,6 +39,19 @@ pub(super) struct Unit {
     pages: Vec<(Key, Option<Bytes>)>,
     /// The size of this unit and all earlier ones.
     total_bytes: usize,
+}
+
+impl Unit {
+    /// The key, generation and expiry time of the paged collection that the unit writes, if it writes no other key.
+    fn only_collection(&self) -> Option<(&Key, u64, Option<u64>)> {
+        let [(key, Some(stored))] = &self.rows[..] else { return None };
+        stored.collection().filter(|(_, head)| may_have_pages(head))?;
+        Some((key, stored.generation()?, stored.expires_at_ms))
+    }
+
+    fn shares_run_with(&self, next: &Unit) -> bool {
+        self.only_collection().is_some_and(|collection| next.only_collection() == Some(collection))
+    }
 }
 
 impl VersionLog {
@@ -131,16 +148,21 @@ impl Keyspace {
     pub(super) async fn commit_layers(&self) -> Result<(), Error> {
         // The keys of the current layer.
         let mut taken = BTreeSet::<Key>::new();
-        for unit in &self.versions.units {
-            if unit.rows.iter().any(|(key, _)| taken.contains(key)) {
-                self.txn.end_layer()?;
-                taken.clear();
+        for run in self.versions.units.chunk_by(Unit::shares_run_with) {
+            let rows = &run[run.len() - 1].rows;
+            let mut pages = run.iter().flat_map(|unit| &unit.pages).cloned();
+            for _ in run {
+                if rows.iter().any(|(key, _)| taken.contains(key)) {
+                    self.txn.end_layer()?;
+                    taken.clear();
+                }
+                for (key, stored) in rows {
+                    taken.insert(key.clone());
+                    self.commit_row(key.clone(), stored.as_ref()).await?;
+                }
+                // The first layer of the run takes all pages, and keeps the last write of each.
+                pages.try_for_each(|(key, page)| self.commit_page(key, page))?;
             }
-            for (key, stored) in &unit.rows {
-                taken.insert(key.clone());
-                self.commit_row(key.clone(), stored.as_ref()).await?;
-            }
-            unit.pages.iter().cloned().try_for_each(|(key, page)| self.commit_page(key, page))?;
         }
         Ok(())
     }

@@ -42,7 +42,7 @@ impl CommitDelay {
     /// Records that a commit of `committed` requests has just ended, and that `queued` requests are waiting.
     pub fn after_commit(&mut self, commit_began: Instant, committed: usize, queued: usize) {
         let (clients, began) = (committed + queued, Instant::now());
-        let is_useful = CLIENTS.contains(&clients) && queued < clients && self.skips_left == 0;
+        let is_useful = CLIENTS.contains(&clients) && committed > 0 && self.skips_left == 0;
         self.skips_left = self.skips_left.saturating_sub(1);
         self.current =
             is_useful.then(|| Delay { began, commit_took: began - commit_began, queued, target: clients });

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nodenomad_client::{Client, Error, RangeQuery, Reading};
+use nodenomad_gateway::local_client;
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::data::row::RowKind;
@@ -117,6 +118,33 @@ async fn lose_middle_shard(world: &World) {
     let seen = replica(0).group.status().membership.log_id;
     replica(0).change_voters(&[replica(0).id.0, replica(2).id.0], seen.as_ref()).await.unwrap();
     world.machine(2).crash();
+}
+
+#[test]
+fn a_leaders_gateway_gets_a_timestamp_while_another_shard_has_no_quorum() {
+    for_seeds(
+        "a_leaders_gateway_gets_a_timestamp_while_another_shard_has_no_quorum",
+        [1],
+        |world| async move {
+            lose_middle_shard(&world).await;
+            let node = world.machine(0).node().handle(world.machine(0).address.clone());
+            let gateway = local_client::connect(&node, "test", &world.rng.fork()).await;
+            let a = [KeyRange::of(&key("a"))];
+            // The first transaction follows a write, whose ceiling lets it postpone the request to its own shard.
+            for (pause, has_ceiling) in [(Duration::ZERO, true), (IDLE, false)] {
+                let written = gateway.put(b"a", "1").await.unwrap();
+                sleep(pause).await;
+                assert_eq!(world.replica(0, ShardId(1)).unwrap().has_ceiling_ahead(&a[0]), has_ceiling);
+                let begin = Instant::now();
+                let first = gateway.first_timestamp(&a).await.unwrap();
+                assert!(
+                    first.is_partial && first.at >= written && begin.elapsed() < IDLE,
+                    "{:?}",
+                    begin.elapsed()
+                );
+            }
+        },
+    );
 }
 
 #[test]

@@ -84,10 +84,10 @@ func WithoutDiscovery() Option {
 	return func(s *settings) { s.discovery = false }
 }
 
-// WithoutCompression never compresses requests, which saves CPU time on a fast network. By default, the client uses gzip
-// for requests of at least 64 KiB.
-func WithoutCompression() Option {
-	return func(s *settings) { s.compression = false }
+// WithCompression compresses requests of at least 64 KiB with gzip. On a fast network, that takes longer than sending
+// them uncompressed.
+func WithCompression() Option {
+	return func(s *settings) { s.compression = true }
 }
 
 // WithMultiplexing sets whether single-key calls, snapshots and commits can share a lasting stream to each gateway,
@@ -119,7 +119,6 @@ func Connect(ctx context.Context, config Config, options ...Option) (*Client, er
 		breakerThreshold: 3,
 		breakerCooldown:  2 * time.Second,
 		discovery:        true,
-		compression:      true,
 	}
 	for _, option := range options {
 		option(&s)

@@ -34,8 +34,8 @@ func TestOnlyLargeRequestsAreCompressed(t *testing.T) {
 			succeeds(t, errorOf(f.connect([]string{gateway}, options...).Txn(t.Context(), txn)))
 			return log.compressed
 		}
-		equal(t, compresses(nodeA, compressedMinBytes), true)
-		equal(t, compresses(nodeA, 1000), false)
-		equal(t, compresses(nodeA, compressedMinBytes, WithoutCompression()), false)
+		equal(t, compresses(nodeA, compressedMinBytes, WithCompression()), true)
+		equal(t, compresses(nodeA, 1000, WithCompression()), false)
+		equal(t, compresses(nodeA, compressedMinBytes), false)
 	})
 }

@@ -88,9 +88,9 @@ def test_gzip_needs_a_large_compressible_write(node: Node, monkeypatch: pytest.M
     monkeypatch.setattr(_runtime._Channel, "call", spy(_runtime._Channel.call))
     large = bytes(100_000)
     node.will(kv_pb2.PutResponse(done=True))
-    with nn.Client(nn.Context([node.address]), timeout=30, gzip=False) as client:
-        client.put("k", large)
     with nn.Client(nn.Context([node.address]), timeout=30) as client:
+        client.put("k", large)
+    with nn.Client(nn.Context([node.address]), timeout=30, gzip=True) as client:
         client.put("k", "small")
         client.put("k", random.Random(1).randbytes(100_000))
         client.put("k", large)

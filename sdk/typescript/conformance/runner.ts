@@ -54,6 +54,7 @@ interface Message {
   reverse?: boolean;
   keys_only?: boolean;
   discovery?: boolean;
+  gzip?: boolean;
   limit?: number;
   ttl_ms?: number;
   wait_ms?: number;
@@ -156,6 +157,7 @@ async function connect(request: Message): Promise<object> {
   const breakers: nomad.BreakerEvent[] = [];
   const client = await nomad.Client.connect(request.context, {
     discovery: request.discovery,
+    gzip: request.gzip,
     timeoutMs: request.timeout_ms,
     attemptTimeoutMs: request.attempt_timeout_ms,
     breakerThreshold: request.breaker_threshold,

@@ -71,7 +71,7 @@ export class GrpcConnection implements Connection {
   constructor(address: string, context: Context, options: ClientOptions = {}) {
     this.#address = address;
     this.#context = context;
-    this.#gzip = options.gzip ?? true;
+    this.#gzip = options.gzip ?? false;
     this.#discovery = options.discovery ?? true;
     if (options.multiplexing ?? true) this.#multiplexer = new Multiplexer(address);
   }

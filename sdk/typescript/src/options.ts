@@ -32,7 +32,7 @@ export interface ClientOptions extends Timeouts {
   breakerThreshold?: number | undefined;
   /** How long a gateway is skipped before it is probed. The default is 2 s. */
   breakerCooldownMs?: number | undefined;
-  /** Whether to compress large requests to nodes that support it. The default is true. */
+  /** Whether to compress large requests. On a fast network, that makes them slower. The default is false. */
   gzip?: boolean | undefined;
   /** Whether small calls share one lasting stream per gateway. The default is true. */
   multiplexing?: boolean | undefined;

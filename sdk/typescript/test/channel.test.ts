@@ -35,10 +35,10 @@ async function countingRelay(t: TestContext, port: number) {
 test("only a large, compressible request is compressed", async (t) => {
   const large = Buffer.alloc(200_000, "text");
   const cases = [
-    { value: large, compressed: true },
-    { value: large, gzip: false, compressed: false },
-    { value: large.subarray(0, 20_000), compressed: false },
-    { value: randomBytes(200_000), compressed: false },
+    { value: large, gzip: true, compressed: true },
+    { value: large, compressed: false },
+    { value: large.subarray(0, 20_000), gzip: true, compressed: false },
+    { value: randomBytes(200_000), gzip: true, compressed: false },
   ];
   for (const [index, { value, gzip, compressed }] of cases.entries()) {
     const put: Handlers["put"] = ({ request }, respond) =>

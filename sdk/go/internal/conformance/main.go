@@ -116,6 +116,7 @@ func (r *runner) connect(ctx context.Context, q request) (*client, error) {
 		}
 	}
 	add(q.Discovery != nil && !*q.Discovery, nodenomad.WithoutDiscovery())
+	add(q.Gzip, nodenomad.WithCompression())
 	add(q.TimeoutMs > 0, nodenomad.WithTimeout(milliseconds(q.TimeoutMs)))
 	add(q.AttemptTimeoutMs > 0, nodenomad.WithAttemptTimeout(milliseconds(q.AttemptTimeoutMs)))
 	add(q.BreakerThreshold > 0, nodenomad.WithBreakerThreshold(q.BreakerThreshold))

@@ -39,6 +39,7 @@ type request struct {
 
 	Context           string
 	Discovery         *bool
+	Gzip              bool
 	TimeoutMs         int `json:"timeout_ms"`
 	AttemptTimeoutMs  int `json:"attempt_timeout_ms"`
 	BreakerThreshold  int `json:"breaker_threshold"`

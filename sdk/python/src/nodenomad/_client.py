@@ -43,7 +43,7 @@ class Client(Session[ThreadRuntime]):
         discovery: Whether to use all of the cluster's nodes, and not only the context's gateways.
         breaker_threshold: The number of consecutive transport failures that opens a gateway's circuit breaker.
         breaker_cooldown: The time between probes of a gateway whose breaker is open, while another gateway works.
-        gzip: Whether to compress writes of 64 KiB or more.
+        gzip: Whether to compress writes of 64 KiB or more. On a fast network, that makes them slower.
         multiplexing: Whether small calls can use a lasting stream to each gateway, instead of one RPC each.
         hooks: Callbacks for metrics and tracing.
     """

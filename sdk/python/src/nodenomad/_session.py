@@ -49,7 +49,7 @@ class Session[R: Runtime](ABC):
         discovery: bool = True,
         breaker_threshold: int = 3,
         breaker_cooldown: float = 5.0,
-        gzip: bool = True,
+        gzip: bool = False,
         multiplexing: bool = True,
         hooks: Sequence[Hooks] = (),
     ) -> None:

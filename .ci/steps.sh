@@ -6,6 +6,9 @@ mkdir -p "${CARGO_TARGET_DIR:-target}/tools"
 tools=$(cd "${CARGO_TARGET_DIR:-target}/tools" && pwd)
 PATH=$tools/bin:$PATH
 
+# A check must give the same result in every run, so only `.ci/search` draws new cases for the property tests.
+export PROPTEST_RNG_SEED=1
+
 step_times='' step_name='' step_began=0
 
 # Ends the current step and starts a step with the label $1.

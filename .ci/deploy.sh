@@ -6,15 +6,12 @@
 source .ci/steps.sh
 : "${tools:?}"
 
-if ((EUID != 0)); then
-    echo 'run this script as root, because it creates network namespaces' >&2
-    exit 1
-fi
+((EUID == 0)) || missing 'root, to create network namespaces'
 
 find_executable
 PATH=$tools/deploy/bin:$PATH:/usr/sbin
 
 python_packages() {
-    [[ -x $tools/deploy/bin/pip ]] || python3 -m venv "$tools/deploy"
-    "$tools/deploy/bin/pip" install --quiet --disable-pip-version-check "$@"
+    [[ -x $tools/deploy/bin/pip ]] || require python3 -m venv "$tools/deploy"
+    require "$tools/deploy/bin/pip" install --quiet --disable-pip-version-check "$@"
 }

@@ -43,6 +43,28 @@ find_executable() {
     export NOMAD
 }
 
+cannot_run=77
+
+# Ends the script because the machine lacks $1. `.ci/all` then reports the step as not run.
+missing() {
+    echo "skipped: the step needs $1" >&2
+    exit "$cannot_run"
+}
+
+# Runs a command that installs tools, and ends the script like `missing` if that fails.
+require() {
+    "$@" || missing "the tools that this command could not install: $*"
+}
+
+# Provides the command $1, if it is missing, from the conda-forge packages that follow.
+conda_program() {
+    [[ ! -d $tools/of-$1/bin ]] || PATH=$tools/of-$1/bin:$PATH
+    command -v "$1" >/dev/null && return
+    micromamba create --yes --quiet --prefix "$tools/of-$1" --channel conda-forge "${@:2}" >/dev/null ||
+        missing "$1, or micromamba to install it"
+    PATH=$tools/of-$1/bin:$PATH
+}
+
 # Installs those of the named Debian packages that are missing.
 debian_packages() {
     local package missing=()

@@ -2,7 +2,7 @@
 //! that the checks work.
 //!
 //! A run with a planted bug uses the fault kinds and fault points that expose the bug, and ends at the first
-//! violation. `README.md` has the table of results, and [`quick`] is part of `.ci/run`. A bug counts as
+//! violation. `README.md` has the table of results, and [`quick`] is part of `.ci/all`. A bug counts as
 //! caught only if one of the checks named in its plan detects it, because any other failure could be a bug in
 //! the simulation itself.
 

@@ -1,7 +1,5 @@
 //! Tests of user-requested migrations under all combinations of admin requests and crashes.
 
-use std::hash::{BuildHasher, RandomState};
-
 use super::*;
 use crate::jobs::job::migration::{MigrationAction, apply_action, end};
 use crate::wire::{Migration, MigrationEnd};
@@ -167,7 +165,7 @@ fn migration_completes_all_stages() {
 }
 
 /// There are hundreds of thousands of pairs of two admin requests, or of a request and a crash. Each run
-/// tests one in this many, starting at a random offset. `.ci/search` tests all of them.
+/// tests one in this many. `.ci/search` tests all of them.
 const ONE_IN: u64 = 20;
 const ALL_VARIABLE: &str = "NODENOMAD_TEST_ALL";
 
@@ -181,7 +179,7 @@ fn migration_is_atomic_under_any_request_or_crash() {
         MigrationAction::Keep,
     ];
     let one_in = if std::env::var_os(ALL_VARIABLE).is_some() { 1 } else { ONE_IN };
-    let mut pair = RandomState::new().hash_one(0) % one_in;
+    let mut pair = 0_u64;
     let mut is_sampled = || {
         pair += 1;
         pair.is_multiple_of(one_in)

@@ -62,6 +62,8 @@ PEERS = {
     "kvrocks": "kvrocks",
 }
 DEFAULT_PEERS = ["etcd", "redis", "redis-replicated"]
+# The options that a result file keeps. The others name files of the machine.
+RECORDED_OPTIONS = ["rounds", "seconds", "scale", "keys", "nodes", "memory", "set"]
 # A turn in the group `features` lasts this share of `--seconds`.
 FEATURE_SHARE = 0.1
 # A turn fails after this time, which grows with its duration and its rows.
@@ -276,7 +278,7 @@ def main() -> None:
                 print(
                     f"{time.monotonic() - began:5.0f} s  {case.name}", *problems, sep="\n         ", file=sys.stderr, flush=True
                 )
-                report.save(options.output, results, {"arguments": sys.argv[1:]})
+                report.save(options.output, results, {name: vars(options)[name] for name in RECORDED_OPTIONS})
     print(*report.markdown(results), sep="\n")
     sys.exit(any(result.role == "subject" and result.status == "failed" for result in results))
 

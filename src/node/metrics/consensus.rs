@@ -82,7 +82,7 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         "nodenomad_replicas",
         "Replicas on this node",
-        "differs from other nodes of the same weight: rebalancing is in progress",
+        "uneven counts are normal, because shards are balanced by size and load; see `nomad why node`",
         |scrape, out| out.value(scrape.replicas.len()),
     ),
     unlabeled(
@@ -103,7 +103,7 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         "nodenomad_leaders",
         "Shards that this node leads",
-        "one node leads most of the cluster's shards: check its load; restart it to move the leaders",
+        "uneven counts are normal, because busy leaders are balanced by load; see `nomad why node`",
         |scrape, out| {
             let leads = scrape.replicas.iter().filter(|(replica, _)| replica.group.leadership().here);
             out.value(leads.count())

@@ -77,7 +77,7 @@ pub(super) const METRICS: &[Metric] = &[
         ("nodenomad_admission_refused_total", "reason"),
         "Client requests that admission control refused, by reason; they changed nothing",
         "`deadline`: the request could not have finished within its timeout; `share`: the caller had too many \
-         requests waiting; reduce the load, split the shard or add nodes",
+         requests waiting; add nodes, or limit a heavy user with `nomad clients`",
         |scrape, out| {
             out.with_label("deadline", scrape.requests.admission.refused_late.get())?;
             out.with_label("share", scrape.requests.admission.refused_share.get())

@@ -83,7 +83,7 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         ("nodenomad_shard_data_bytes", "shard"),
         "Estimated size of the keys and their latest values",
-        "one shard much larger than the others: split the growing range",
+        "uneven sizes are normal; the cluster splits a shard at its size limit (setting `split_bytes`)",
         |scrape, out| out.per_shard(scrape, |_, stats| stats.live_bytes),
     ),
     labeled(

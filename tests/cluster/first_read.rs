@@ -130,6 +130,8 @@ fn a_leaders_gateway_gets_a_timestamp_while_another_shard_has_no_quorum() {
             let node = world.machine(0).node().handle(world.machine(0).address.clone());
             let gateway = local_client::connect(&node, "test", &world.rng.fork()).await;
             let a = [KeyRange::of(&key("a"))];
+            // The leader needs one round in its term before it can rely on its ceiling.
+            gateway.fresh_snapshot_of(&a).await.unwrap().get(b"a").await.unwrap();
             // The first transaction follows a write, whose ceiling lets it postpone the request to its own shard.
             for (pause, has_ceiling) in [(Duration::ZERO, true), (IDLE, false)] {
                 let written = gateway.put(b"a", "1").await.unwrap();

@@ -141,13 +141,14 @@ fn consecutive_writes_of_a_paged_collection_share_their_pages() {
         let push = split_args(&format!("RPUSH c {}", "x".repeat(200)));
         connection.pipeline(&vec![push.clone(); 100]).await.unwrap();
         let start = client.fresh_snapshot().await.unwrap().at();
-        let pipeline = [vec![push.clone(); 20], vec![split_args("SET a 1")], vec![push; 30]].concat();
+        // The gateway receives this pipeline in one read, so it is one batch.
+        let pipeline = [vec![push.clone(); 10], vec![split_args("SET a 1")], vec![push; 15]].concat();
         let mut watch = client.watch(KeyRange::user(), None).await.unwrap();
         connection.pipeline(&pipeline).await.unwrap();
 
         let mut seen = Vec::new();
         let mut page_stamps = BTreeSet::new();
-        for _ in 0..50 {
+        for _ in 0..25 {
             let snapshot = client.snapshot(watch.next().await.unwrap().unwrap().stamp);
             let rows = snapshot.stored(KeyRange::user(), Timestamp::ZERO).try_concat().await.unwrap();
             let (pages, keys): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.kind == RowKind::Page);
@@ -159,7 +160,7 @@ fn consecutive_writes_of_a_paged_collection_share_their_pages() {
             seen.push((list.range(0..list.len()).unwrap().len(), keys.len()));
         }
         // The write of `a` ends the first run, and shares its last timestamp.
-        assert_eq!(seen, [vec![(120, 1); 19], vec![(120, 2)], vec![(150, 2); 30]].concat());
+        assert_eq!(seen, [vec![(110, 1); 9], vec![(110, 2)], vec![(125, 2); 15]].concat());
         assert_eq!(page_stamps.len(), 2);
     });
 }

@@ -465,7 +465,9 @@ class Runner:
         name = request.get("client", "")
         match request["op"]:
             case "connect":
-                options: Any = {key: request[key] for key in ["discovery", "gzip", "breaker_threshold"] if key in request}
+                options: Any = {
+                    key: request[key] for key in ["discovery", "gzip", "breaker_threshold"] if key in request
+                }
                 for key in ["timeout", "attempt_timeout", "breaker_cooldown"]:
                     if duration := seconds(request, f"{key}_ms"):
                         options[key] = duration

@@ -32,7 +32,7 @@ optimized-soak requests_stay_fast_and_resources_level_off'
 run_tests() {
     local programs folder program name listing names status=0 count=0
     programs=$(cargo test --locked --no-run --message-format json-render-diagnostics |
-        sed -n 's|.*"manifest_path":"\([^"]*\)/Cargo.toml".*"executable":"\([^"]*/deps/[^"/]*\)".*|\1\t\2|p')
+        sed -n 's|.*"manifest_path":"\([^"]*\)/Cargo.toml".*"executable":"\([^"]*/out/[^"/]*\)".*|\1\t\2|p')
     # The tests of a procedural macro link the standard library dynamically.
     LD_LIBRARY_PATH=$(rustc --print target-libdir)${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
     export LD_LIBRARY_PATH
@@ -44,7 +44,7 @@ run_tests() {
         ((${#names[@]})) || continue
         count=$((count + ${#names[@]}))
         echo "-- $name"
-        env --chdir "$folder" CARGO_MANIFEST_DIR="$folder" CARGO_BIN_EXE_nomad="${program%/deps/*}/nomad" \
+        env --chdir "$folder" CARGO_MANIFEST_DIR="$folder" CARGO_BIN_EXE_nomad="${program%/build/*}/nomad" \
             "$program" --include-ignored --exact "${names[@]}" </dev/null || status=1
     done <<<"$programs"
     if ((count == 0)); then

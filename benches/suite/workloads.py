@@ -148,6 +148,12 @@ def shared_client(workload: str, callers: int, turn: Turn) -> None:
     native(workload, "--keys", turn.scaled(READ_KEYS) if workload == "get" else BENCH_KEYS, callers=callers).run(turn)
 
 
+def grpc_gets(turn: Turn) -> None:
+    size = turn.scaled(READ_KEYS)
+    turn.load_once("grpc", lambda: turn.system.store((f"grpc/{number:012}", VALUE) for number in range(size)))
+    grpc(("Kv.Get", {"key": f"grpc/{CHOICE}".encode()}), nodes=ALL_NODES, callers=CALLERS, choices=size).run(turn)
+
+
 def vertex_gets(turn: Turn) -> None:
     i = Input(turn.scaled(2_000), "graph")
     vertices = inputs.json_lines({"id": f"v{number:012}", "label": "item", "data": text(64)} for number in range(i.size))
@@ -233,6 +239,7 @@ def further_cases() -> Iterator[Case]:
     )
     message = {"key": key.encode(), "value": VALUE.encode()}
     yield Case("gateways/grpc-put", grpc(("Kv.Put", message), nodes=ALL_NODES, callers=CALLERS, choices=BENCH_KEYS).run)
+    yield Case("gateways/grpc-get", grpc_gets)
     yield Case("gateways/sdk-put", partial(own_keys, "put", "go", 1, CALLERS))
     yield Case("gateways/rest-vertex", vertex_gets)
     for name, load in REDIS_LOADS.items():

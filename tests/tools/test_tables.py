@@ -80,7 +80,7 @@ def postgres() -> Iterator[dict[str, str]]:
 def shell(cluster: Cluster, postgres: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Shell:
     """A shell in which all examples of the page have run."""
     shell = Shell(tmp_path_factory.mktemp("tables"), cluster.environment | postgres)
-    (shell.directory / "orders.csv").write_bytes(manual.code_blocks(PAGE, "csv")[0].encode("cp1252"))
+    (shell.directory / "orders.csv").write_bytes(manual.code_blocks(PAGE, "csv")[0].encode("utf-8-sig"))
     shell.run("psql --set ON_ERROR_STOP=1", CUSTOMERS)
     shell.run("sqlite3 -bail shop.db", CUSTOMERS)
     for block in manual.code_blocks(PAGE, "sh"):

@@ -31,7 +31,7 @@ from failover import AFTER_SECONDS, Write, start_writer
 from launcher import ClusterError, wait_until
 from local_cluster import Cluster, add_setting_option, pin_leaders, start_cluster, start_redis
 from redis_connection import RedisConnection
-from storage import Figures, Run, compare
+from rounds import Figures, Run, compare
 
 CLIENTS = Path(__file__).resolve().parent.parent / "tests" / "clients"
 # Indexes of nodes.

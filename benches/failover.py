@@ -1,25 +1,18 @@
 #!/usr/bin/env python3
-"""Measures how long writers wait after their shard's leader fails, and counts elections that have no reason.
+"""Measures how long writers wait after their shard's leader fails, against etcd.
 
     cargo build --release --package nodenomad
-    benches/failover.py --nomad OLD --nomad target/release/nomad [--etcd PATH] [MODE]
+    benches/failover.py --nomad OLD --nomad target/release/nomad [--etcd PATH]
 
-waits         the longest wait of closed-loop writers after SIGKILL, SIGSTOP and SIGTERM, against etcd (the default)
-false-alarms  elections, leadership moves and unhealthy samples under load, with saturated cores and packet loss
-
-In `waits`, one of three nodes, the victim, leads the written shard, and is restarted between trials. A survivor leads a
+One of three nodes, the victim, leads the written shard, gets a signal, and is restarted between trials. A survivor leads a
 second shard and the meta shard. All writers run concurrently on their own keys, each with one request in progress. A
 native writer's wait is its highest latency including retries, which can understate the wait if an operation has failed.
 For the others, it is the longest time between two acknowledgments. Redis clients connect to the survivor. etcd has its
 default settings, and is written through a follower's HTTP gateway with a timeout of 100 ms per attempt.
 `--signal none` shows the waits that the machine causes without a failure.
 
-`false-alarms` runs one cluster per executable at the same time, and samples each about once a second. Leader balancing
-stays on, and its transfers count too.
-
-benches/README.md has the results. The servers run under TMPDIR, which must be on a real disk. Needs Linux.
-Network namespaces need root and iproute2, and `false-alarms` also needs nftables. The Python SDK's writers need its
-dependencies (`pip install ./sdk/python`). A missing etcd or SDK is left out.
+The servers run under TMPDIR, which must be on a real disk. Needs Linux. Network namespaces need root and iproute2. The
+Python SDK's writers need its dependencies (`pip install ./sdk/python`). A missing etcd or SDK is left out.
 """
 
 import argparse
@@ -39,17 +32,17 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from core import split_at
+import launcher
 from launcher import free_port
 from local_cluster import LOOPBACK, Cluster, Network, running, start_cluster
 from namespaces import enter_namespaces
-from storage import Figures, Run, compare, wait_until
+from rounds import Figures, Rounds, Run, add_output_option, compare, save
 
 SDK = Path(__file__).resolve().parent.parent / "sdk" / "python" / "src"
 NODES = 3
@@ -70,6 +63,8 @@ RETRY_SECONDS = 0.005
 Write = Callable[[], bool]
 # Lets a writer finish, and returns its figures.
 Finish = Callable[[], Figures]
+
+wait_until = functools.partial(launcher.wait_until, timeout=600, interval=0.05)
 
 
 def write_until_stopped(connect: Callable[[], Write], parent: Connection) -> None:
@@ -133,7 +128,7 @@ def start_native(stack: contextlib.ExitStack, cluster: Cluster, name: str, workl
     command = cluster.command("bench", workload, *flags, "--timeout", f"{WAIT_SECONDS_MAX}s", "-o", "json")
     bench = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
     stack.callback(bench.kill)
-    wait_until(f"`nomad bench {workload}` writes", lambda: bench.poll() is not None or read() != before)
+    wait_until(f"a write of `nomad bench {workload}`", lambda: bench.poll() is not None or read() != before)
     if bench.returncode is not None:
         raise subprocess.CalledProcessError(bench.returncode, command)
     return finish
@@ -206,7 +201,7 @@ class Etcd:
             with contextlib.closing(http.client.HTTPConnection(self.clients[number], timeout=1)) as connection:
                 return post(connection, path)
 
-        wait_until("etcd is ready", lambda: all(call(number, "/v3/kv/range") for number in range(NODES)))
+        wait_until("etcd to start", lambda: all(call(number, "/v3/kv/range") for number in range(NODES)))
         statuses = [call(number, "/v3/maintenance/status") for number in range(NODES)]
         return [status["header"]["member_id"] for status in statuses].index(statuses[0]["leader"])
 
@@ -263,7 +258,7 @@ def start_writers(stack: contextlib.ExitStack, servers: Servers) -> list[Finish]
 
 def trial(servers: Servers, failure: int, stack: contextlib.ExitStack) -> Figures:
     cluster, etcd = servers.cluster, servers.etcd
-    wait_until("the cluster is healthy", cluster.launcher.is_replicated)
+    wait_until("a healthy cluster", cluster.launcher.is_replicated)
     # Node IDs start at 1.
     wanted = {0: SURVIVOR + 1, 1: VICTIM + 1, 2: SURVIVOR + 1}
 
@@ -274,7 +269,7 @@ def trial(servers: Servers, failure: int, stack: contextlib.ExitStack) -> Figure
             subprocess.run(cluster.command("shard", "lead", shard, "--to", wanted[shard]), capture_output=True)
         return not misplaced
 
-    wait_until("the leaders are in place", place_leaders)
+    wait_until("the leader transfers", place_leaders)
     writers = start_writers(stack, servers)
     victims = [cluster.pids[VICTIM]]
     if etcd:
@@ -304,6 +299,7 @@ def waits(options: argparse.Namespace) -> None:
         print(f"skipped: {options.etcd} is not on the path", file=sys.stderr)
     if not has_sdk:
         print("skipped: the dependencies of the Python SDK are not installed", file=sys.stderr)
+    cases: dict[str, Rounds] = {}
     for network_name in options.network or ["loopback", "namespaces"]:
         with contextlib.ExitStack() as stack:
             network = LOOPBACK if network_name == "loopback" else enter_namespaces(stack, NODES)
@@ -320,106 +316,27 @@ def waits(options: argparse.Namespace) -> None:
                 runs: dict[str, Run] = {
                     nomad: functools.partial(trial, servers, SIGNALS[name]) for nomad, servers in builds.items()
                 }
-                compare(f"{name}, {network_name}", runs, options.rounds)
-
-
-class Alarms:
-    """Samples one cluster, in which nothing fails."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
-        self.counts = dict.fromkeys(["term changes", "leadership moves", "unhealthy samples", "samples"], 0)
-        self.terms: dict[int, int] = {}
-        self.leaders: dict[int, int] = {}
-
-    def sample(self) -> None:
-        self.counts["samples"] += 1
-        status = subprocess.run(self.cluster.command("status"), capture_output=True, text=True)
-        if status.returncode != 0:
-            self.counts["unhealthy samples"] += 1
-            print(f"{self.cluster.nomad} is unhealthy:\n{status.stdout}{status.stderr}", file=sys.stderr)
-        # Terms only rise, so the next sample makes up for a failed one.
-        with contextlib.suppress(subprocess.CalledProcessError):
-            for shard in self.cluster.run("shard", "ls"):
-                self.record(shard["id"], max(replica["term"] for replica in shard["replicas"]), shard["leader"])
-
-    def record(self, shard: int, term: int, leader: int | None) -> None:
-        known = self.terms.setdefault(shard, term)
-        self.terms[shard] = max(known, term)
-        self.counts["term changes"] += self.terms[shard] - known
-        if leader is not None:
-            self.counts["leadership moves"] += self.leaders.get(shard, leader) != leader
-            self.leaders[shard] = leader
-
-
-@contextlib.contextmanager
-def background(command: list[str]) -> Iterator["subprocess.Popen[bytes]"]:
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
-def false_alarms(options: argparse.Namespace) -> None:
-    keys, seconds = 10_000, options.minutes * 60
-    with contextlib.ExitStack() as stack:
-        network = enter_namespaces(stack, NODES)
-        clusters = [
-            start_cluster(stack, nomad, NODES, *split_at(4, keys), memory="512MiB", network=network)
-            for nomad in options.nomad
-        ]
-        for cluster in clusters:
-            for setting in ["split_per_s", "merge_after_ms"]:
-                cluster.run("config", "set", setting, 0)
-            subprocess.run(cluster.command("bench", "--keys", keys, "--load-only"), check=True, stdout=sys.stderr)
-        # The balancer stays on, because it could act on a false alarm. It first spreads the leaders of the new cluster.
-        time.sleep(options.settle)
-        all_alarms = [Alarms(cluster) for cluster in clusters]
-        for alarms in all_alarms:
-            alarms.sample()
-        network.drop_packets(options.loss / 100)
-        for _ in os.sched_getaffinity(0):
-            stack.enter_context(background([sys.executable, "-c", "while True: pass"]))
-        flags = ["--keys", keys, "--rate", options.rate, "--warm-up", 0, "--seconds", seconds, "-o", "json"]
-        loads = [stack.enter_context(background(cluster.command("bench", "mixed", *flags))) for cluster in clusters]
-        while any(load.poll() is None for load in loads):
-            time.sleep(1)
-            for alarms in all_alarms:
-                alarms.sample()
-        columns: list[Figures] = []
-        for alarms, load in zip(all_alarms, loads):
-            report = json.loads(load.communicate()[0])
-            failed = report["errors"] + report["unknown"]
-            columns.append({**alarms.counts, "operations/s": report["ops_per_s"], "failed operations": failed})
-    title = f"{options.minutes:g} min, {options.loss:g}% loss"
-    print(f"| {title} | {' | '.join(options.nomad)} |\n|{'---|' * (len(columns) + 1)}")
-    for figure in columns[0]:
-        print(f"| {figure} | {' | '.join(f'{column[figure]:,.0f}' for column in columns)} |")
+                title = f"{name}, {network_name}"
+                cases[title] = compare(title, runs, options.rounds)
+    save(options.output, cases)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nomad", action="append", required=True, help="the executable to measure; can be repeated")
-    parser.add_argument("mode", nargs="?", choices=["waits", "false-alarms"], default="waits")
-    group = parser.add_argument_group("waits")
-    group.add_argument("--etcd", default="etcd", help="etcd's executable")
-    group.add_argument("--rounds", type=int, default=3, help="trials per signal [default: 3]")
-    group.add_argument("--signal", action="append", choices=SIGNALS, help="[default: all but none]")
-    group.add_argument("--network", action="append", choices=["loopback", "namespaces"], help="[default: both]")
-    group = parser.add_argument_group("false-alarms")
-    group.add_argument("--minutes", type=float, default=10, help="[default: 10]")
-    group.add_argument("--loss", type=float, default=1, help="the percentage of packets to drop [default: 1]")
-    group.add_argument("--rate", type=float, default=500, help="operations/s for each cluster [default: 500]")
-    group.add_argument("--settle", type=float, default=60, help="seconds before the measurement [default: 60]")
+    parser.add_argument("--etcd", default="etcd", help="etcd's executable")
+    parser.add_argument("--rounds", type=int, default=3, help="trials per signal [default: 3]")
+    parser.add_argument("--signal", action="append", choices=SIGNALS, help="[default: all but none]")
+    parser.add_argument("--network", action="append", choices=["loopback", "namespaces"], help="[default: both]")
+    add_output_option(parser)
     options = parser.parse_args()
-    if min(options.rounds, options.minutes, options.rate) <= 0 or options.settle < 0 or not 0 <= options.loss < 100:
-        parser.error("--rounds, --minutes and --rate must be positive, --settle not negative, and --loss from 0 to 99")
-    if os.geteuid() != 0 and (options.mode == "false-alarms" or options.network != ["loopback"]):
-        parser.error("network namespaces need root; `waits` also runs with --network loopback")
+    if options.rounds <= 0:
+        parser.error("--rounds must be positive")
+    if os.geteuid() != 0 and options.network != ["loopback"]:
+        parser.error("network namespaces need root; pass --network loopback")
     # Ends the servers, as ctrl-C does.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    (waits if options.mode == "waits" else false_alarms)(options)
+    waits(options)
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ shards        native callers share a client, on one shard and on 64
 
 These groups run only if a pattern selects them:
 
+shared        256 callers share a native client or one of the Go SDK, beside as many that share etcd's Go client
 gateways      256 callers use each protocol
 redis         50 callers send more Redis commands, to the leader and to a follower
 graph         the phases of `nomad bench graph`
@@ -24,7 +25,7 @@ take turns, and the last executable is compared with all others. The exit code i
 The defaults give a quick survey. Before you rely on a figure, repeat its case with `--rounds 5 --seconds 3`.
 
 Needs Linux, git, Go, Node.js, and TMPDIR on a real disk. Peers that are not on the path are left out; conda-forge has
-`etcd`, `redis-server`, `valkey-server` and `kvrocks`.
+`etcd`, `redis-server`, `valkey-server` and `kvrocks`. Install Valkey in its own environment, because it replaces `redis-server`.
 """
 
 import argparse

@@ -13,7 +13,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from launcher import Launcher, Server, free_port, wait_until
+from launcher import ClusterError, Launcher, Server, free_port, wait_until
+
+MIB = 1 << 20
 
 
 @contextlib.contextmanager
@@ -90,10 +92,6 @@ class Cluster:
             path.write_text("".join(f"{name} = {json.dumps(exported[name])}\n" for name in ["gateways", "token"]))
         return path
 
-    def disk_bytes(self, part: str) -> float:
-        """The average size of the folder `part` in the data directories."""
-        return sum(map(disk_bytes, self.folder.glob(f"*/{part}"))) / len(self.pids)
-
     def start_node(self, stack: contextlib.ExitStack, *flags: str, listen_port: int = 0) -> None:
         """Starts a node that lasts as long as `stack`. The first one creates the cluster, and the others join it.
 
@@ -126,6 +124,13 @@ class Cluster:
 def process_cpu_seconds(pid: int) -> float:
     # This is the clock ID of `clock_getcpuclockid`, which Python lacks. The times in /proc advance in steps of 10 ms.
     return time.clock_gettime(~pid << 3 | 2)
+
+
+def peak_memory_mib(pid: int) -> float:
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    if "VmHWM" not in fields:
+        raise ClusterError("the node has exited; it may have exceeded the memory limit of its control group")
+    return int(fields["VmHWM"].split()[0]) / 1024
 
 
 def disk_bytes(folder: Path, suffix: str = "") -> int:
@@ -185,7 +190,7 @@ def start_redis(stack: contextlib.ExitStack, *flags: str, program: str = "redis-
     """Starts Redis, Valkey or Kvrocks, which syncs its log before it acknowledges a write. Returns its port and process ID."""
     folder, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
     command = [program, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
-    if program == "kvrocks":
+    if Path(program).name == "kvrocks":
         command += ["--log-dir", "stdout", "--rocksdb.compression", "lz4", "--rocksdb.write_options.sync", "yes"]
     else:
         command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "2gb"]

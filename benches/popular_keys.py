@@ -34,7 +34,7 @@ from pathlib import Path
 
 from failover import NODES, Etcd
 from local_cluster import LOOPBACK, Cluster, start_cluster
-from storage import Figures, Run, compare
+from rounds import Figures, Rounds, Run, add_output_option, compare, save
 
 SOURCE = Path(__file__).resolve().parent / "contenders"
 WORKLOADS = ["alone", "stock", "uncontended", "transfer", "addition", "sell-out"]
@@ -79,6 +79,7 @@ def main() -> None:
     parser.add_argument("--callers", type=int, default=64, help="[default: 64]")
     parser.add_argument("--seconds", type=float, default=10, help="the duration of each run [default: 10]")
     parser.add_argument("--rounds", type=int, default=3, help="[default: 3]")
+    add_output_option(parser)
     options = parser.parse_args()
     executables = options.nomad or [os.environ.get("NOMAD") or parser.error("pass --nomad, or set NOMAD")]
     if min(options.callers, options.seconds, options.rounds) <= 0 or options.callers % PROCESSES:
@@ -96,12 +97,14 @@ def main() -> None:
             etcd = Etcd(stack, options.etcd, LOOPBACK)
             # Only the leader: a follower can refuse the second read of a transaction, for a revision that it lacks.
             systems[etcd.name] = [program, f"-etcd={etcd.clients[etcd.leader()]}"], None
+        cases: dict[str, Rounds] = {}
         for workload in options.workload or WORKLOADS:
             names = executables[-1:] if workload in ["addition", "sell-out"] else list(systems)
             runs: dict[str, Run] = {
                 name: functools.partial(measure, *systems[name], workload, options) for name in names
             }
-            compare(workload, runs, options.rounds)
+            cases[workload] = compare(workload, runs, options.rounds)
+    save(options.output, cases)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ import signal
 import subprocess
 import termios
 import threading
-import time
 from typing import Any
 
 from launcher import ClusterError, wait_until
@@ -30,8 +29,6 @@ class ClientProcess:
         self.report: Any = None
         self._elapsed = 0.0
         self._messages = ""
-        self._paused_at = 0.0
-        self._paused_seconds = 0.0
         reader, terminal = os.openpty()
         termios.tcsetwinsize(terminal, (24, 200))
         # The report would omit the failures of a warm-up.
@@ -62,18 +59,6 @@ class ClientProcess:
     def check_running(self) -> None:
         if self.report is None and self._process.poll() is not None:
             raise ClusterError(f"`nomad bench` exited with {self._process.returncode}:{self._messages}")
-
-    def pause(self) -> None:
-        self._process.send_signal(signal.SIGSTOP)
-        self._paused_at = time.monotonic()
-
-    def resume(self) -> None:
-        self._paused_seconds += time.monotonic() - self._paused_at
-        self._process.send_signal(signal.SIGCONT)
-
-    def rate_between_pauses(self) -> float:
-        """The operations per second of a process that has finished."""
-        return float(self.report["ops"] / (self.report["ops"] / self.report["ops_per_s"] - self._paused_seconds))
 
     def interrupt(self) -> None:
         """Stops new requests. The requests in progress still complete, and are counted."""

@@ -1,4 +1,4 @@
-"""Saved data directories of three aged nodes, from which `scale.py growth --images` starts its clusters."""
+"""Saved data directories of three aged nodes, from which `scale.py --images` starts its clusters."""
 
 import json
 import os

@@ -62,6 +62,15 @@ def seconds_to_reach(intervals: list[Interval], rate: float) -> float:
     return next((first.end for first, second in pairs if min(first.rate, second.rate) >= rate), math.inf)
 
 
+def seconds_to_recover(intervals: list[Interval], rate: float, seconds: float) -> float:
+    """Like `seconds_to_reach`, from the start of the `seconds` with the lowest mean. It is 0 if that mean reaches `rate`."""
+    if lowest_rate(intervals, seconds) >= rate:
+        return 0
+    starts = [one for one in intervals if one.start + seconds <= intervals[-1].end] or intervals[:1]
+    lowest = min(starts, key=lambda one: mean_rate(between(intervals, one.start, one.start + seconds)))
+    return seconds_to_reach(intervals[intervals.index(lowest) :], rate)
+
+
 def needed_bytes(replica_bytes: float, shards: Iterable[tuple[int, int]]) -> float:
     """The bytes that a layout must copy, if one replica of all shards has `replica_bytes`.
 

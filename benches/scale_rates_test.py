@@ -3,7 +3,17 @@
 import math
 import unittest
 
-from scale_rates import Interval, between, lost_work, lowest_rate, mean_rate, needed_bytes, seconds_by_class, seconds_to_reach
+from scale_rates import (
+    Interval,
+    between,
+    lost_work,
+    lowest_rate,
+    mean_rate,
+    needed_bytes,
+    seconds_by_class,
+    seconds_to_reach,
+    seconds_to_recover,
+)
 
 
 def timeline(*rates: float) -> list[Interval]:
@@ -33,6 +43,11 @@ class RatesTest(unittest.TestCase):
         self.assertAlmostEqual(lost_work(timeline(200, 50, 25, 200, 90), 100), 12.5)
         self.assertAlmostEqual(lost_work(timeline(50, 110, 50), 100), 9)
         self.assertEqual(lost_work(timeline(100, 150), 100), 0)
+
+    def test_a_recovery_follows_the_deepest_dip(self) -> None:
+        self.assertEqual(seconds_to_recover(timeline(110, 110, 110, 50, 60, 90, 120, 130), 100, 20), 70)
+        self.assertEqual(seconds_to_recover(timeline(110, 110, 110, 50, 60), 100, 20), math.inf)
+        self.assertEqual(seconds_to_recover(timeline(110, 95, 120), 100, 20), 0)
 
     def test_one_fast_interval_does_not_reach_a_rate(self) -> None:
         self.assertEqual(seconds_to_reach(timeline(160, 160, 100, 150, 170), 150), 40)

@@ -17,9 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from control_groups import Limits
-from core import MIB
 from launcher import ClusterError, Launcher, wait_until
-from local_cluster import LOOPBACK, Cluster, process_cpu_seconds
+from local_cluster import LOOPBACK, MIB, Cluster, process_cpu_seconds
 from scale_clients import ClientProcess, finish
 from scale_rates import REPORTED_CLASSES, Interval, Threads, between, seconds_by_class
 
@@ -146,8 +145,8 @@ class Testbed:
         self.clients: list[ClientProcess] = []
         self.figures: dict[str, float] = {}
         self.windows: list[Window] = []
-        # The times at which the timeline saw other shards, replicas or leaders than before.
-        self.changes: list[float] = []
+        # The time at which the first new node starts, or would start in a control.
+        self.growth_started = math.inf
         self._groups = groups
         self._clusters: dict[Cluster, LimitedLauncher] = {}
         self._layouts: dict[Cluster, object] = {}
@@ -178,8 +177,8 @@ class Testbed:
             shutil.copy(log, target)
         self.log(f"the logs are in {target}")
 
-    def new_limits(self, quota_factor: int = 1) -> Limits:
-        self.nodes.append(Limits(self.stack, self._groups, self.options.quota * quota_factor, self.options.memory_mib * MIB))
+    def new_limits(self) -> Limits:
+        self.nodes.append(Limits(self.stack, self._groups, self.options.quota, self.options.memory_mib * MIB))
         return self.nodes[-1]
 
     def new_cluster(self) -> Cluster:
@@ -189,10 +188,10 @@ class Testbed:
         self._clusters[cluster] = launcher
         return cluster
 
-    def start_cluster(self, *bootstrap: str) -> Cluster:
-        """Starts three nodes. `bootstrap` has more flags for the first one."""
+    def start_cluster(self) -> Cluster:
+        """Starts three nodes."""
         cluster = self.new_cluster()
-        self.add_node(cluster, *bootstrap)
+        self.add_node(cluster)
         configure(cluster, **dict(setting.split("=", 1) for setting in self.options.set))
         self.grow(cluster, 3)
         self.wait_until_replicated(cluster)
@@ -201,12 +200,12 @@ class Testbed:
     def wait_until_replicated(self, cluster: Cluster) -> None:
         wait_until("the replication of all shards", cluster.launcher.is_replicated, 600, 0.5)
 
-    def add_node(self, cluster: Cluster, *flags: str, quota_factor: int = 1) -> None:
+    def add_node(self, cluster: Cluster) -> None:
         launcher = self._clusters[cluster]
-        limits = launcher.limits[f"n{len(cluster.pids) + 1}"] = self.new_limits(quota_factor)
+        limits = launcher.limits[f"n{len(cluster.pids) + 1}"] = self.new_limits()
         # A node that is interrupted during its start must also end before its groups are removed.
         self.stack.push(launcher)
-        cluster.start_node(self.stack, *flags)
+        cluster.start_node(self.stack)
         self._members[limits] = (cluster, len(cluster.pids) - 1)
 
     def grow(self, cluster: Cluster, nodes: int) -> None:
@@ -347,8 +346,6 @@ class Testbed:
         layout = [(shard["id"], shard["epoch"], shard["leader"]) for shard in shards]
         has_changed = layout != self._layouts.get(cluster)
         self._layouts[cluster] = layout
-        if has_changed:
-            self.changes.append(time.monotonic())
         counts = " ".join(
             f"{sum(one['leader'] == node for one in shards)}/{sum(node in voters(one) for one in shards)}"
             for node in range(1, len(cluster.pids) + 1)

@@ -11,7 +11,6 @@ import json
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
-from core import split_at
 from local_cluster import Cluster, start_cluster
 
 MIB = 1 << 20
@@ -38,6 +37,11 @@ REDIS_LOADS = [
     (["-t", REDIS_COMMANDS], 4_000),
 ]
 DOCUMENTS = 50_000
+
+
+def split_at(shards: int) -> list[str]:
+    """The flags that divide the default keys of `nomad bench` evenly."""
+    return [f"--split-at=bench/k{100_000 * part // shards:012}" for part in range(1, shards)]
 
 
 def train_native(cluster: Cluster) -> None:

@@ -10,13 +10,12 @@ from functools import partial
 
 import applications
 from launcher import ClusterError
-from local_cluster import start_cluster
-from storage import peak_memory_mib
+from local_cluster import peak_memory_mib, start_cluster
 from suite import actions, inputs, sdks
 from suite.actions import ALL_NODES, CHOICE, FOLLOWER, LEADER, NOISE, Command, drive, grpc, native, redis, rest
 from suite.inputs import Input, text
 from suite.report import CLIENT, P50, P99, RATE, Figures
-from suite.systems import BENCH_KEYS, CLIENT_PROCESSORS, OwnProcessors, Shape, on_processors
+from suite.systems import BENCH_KEYS, CLIENT_PROCESSORS, Nomad, OwnProcessors, Shape, on_processors
 from suite.turn import SECONDS, Case, Turn
 
 VALUE, REDIS_VALUE = text(256), NOISE + text(128 - len(NOISE))
@@ -29,6 +28,7 @@ YCSB_RECORDS = 10_000
 BULLMQ_JOBS = 500
 BULK_KEYS = 100_000
 GRAPH_VERTICES, GRAPH_DEGREE = 20_000, 5
+ETCD_VARIANTS = ("etcd", "etcd-all")
 SINGLE_SERVERS = ("redis", "valkey", "kvrocks")
 GATEWAYS = {"leader": LEADER, "follower": FOLLOWER, "all": ALL_NODES}
 
@@ -148,6 +148,15 @@ def shared_client(workload: str, callers: int, turn: Turn) -> None:
     native(workload, "--keys", turn.scaled(READ_KEYS) if workload == "get" else BENCH_KEYS, callers=callers).run(turn)
 
 
+def native_or_etcd(call: str, turn: Turn) -> None:
+    """Runs `nomad bench`, or etcd's Go client with as many callers and keys."""
+    if isinstance(turn.system, Nomad):
+        keys = CALLERS * turn.scaled(KEYS_PER_CALLER)
+        native(call, "--keys", keys, "--value-bytes", len(VALUE), callers=CALLERS).run(turn)
+    else:
+        own_keys(call, "go", 1, CALLERS, turn)
+
+
 def grpc_gets(turn: Turn) -> None:
     size = turn.scaled(READ_KEYS)
     turn.load_once("grpc", lambda: turn.system.store((f"grpc/{number:012}", VALUE) for number in range(size)))
@@ -212,7 +221,7 @@ def fairness(turn: Turn) -> None:
 def default_cases() -> Iterator[Case]:
     for processes in [1, 4, 16, 64]:
         for call in ["put", "get", "update"]:
-            yield Case(f"processes/{call}/{processes}", partial(own_keys, call, "go", processes, 1), ["etcd", "etcd-all"])
+            yield Case(f"processes/{call}/{processes}", partial(own_keys, call, "go", processes, 1), ETCD_VARIANTS)
     for language in ["go", "python", "asyncio", "typescript"]:
         for call in ["update"] if language == "go" else ["put", "get", "update"]:
             for callers in [32] if language == "go" else [1, 32]:
@@ -231,6 +240,9 @@ def default_cases() -> Iterator[Case]:
 
 
 def further_cases() -> Iterator[Case]:
+    for call in ["put", "get"]:
+        yield Case(f"shared/{call}/native", partial(native_or_etcd, call), ETCD_VARIANTS)
+        yield Case(f"shared/{call}/go", partial(own_keys, call, "go", 1, CALLERS), ETCD_VARIANTS)
     key = f"bench/k{CHOICE}"
     yield Case("gateways/native-get", partial(shared_client, "get", CALLERS))
     yield Case("gateways/native-put", partial(shared_client, "put", CALLERS))

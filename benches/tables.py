@@ -63,13 +63,13 @@ def median(runs: Runs, figure: str) -> float:
     return statistics.median(math.inf if (value := run[figure]) is None else value for run in runs) if runs else math.nan
 
 
-def both(case: Case, figure: str, peer: str = "etcd") -> list[float]:
-    """The medians of NodeNomad and of the system whose name starts with `peer`."""
-    return [median(case[NOMAD], figure), median(next((case[name] for name in case if name.startswith(peer)), []), figure)]
+def both(case: Case, figure: str) -> list[float]:
+    """The medians of NodeNomad and of etcd, whose name can include its variant or version."""
+    return [median(case[NOMAD], figure), median(next((case[name] for name in case if name.startswith("etcd")), []), figure)]
 
 
-def ratio(case: Case, figure: str = RATE, peer: str = "etcd") -> float:
-    own, other = both(case, figure, peer)
+def ratio(case: Case, figure: str = RATE) -> float:
+    own, other = both(case, figure)
     return own / other
 
 
@@ -125,14 +125,6 @@ def redis(cases: Cases) -> Rows:
         yield [label, *(number(median(cases[name].get(system, []), RATE)) for system in REDIS_SYSTEMS)]
 
 
-def replicated_redis(cases: Cases) -> Rows:
-    peer = "redis-replicated"
-    yield ["Command", "Ratio of the rates", "p99 ms", "Server CPU µs/op"]
-    for name, case in cases.items():
-        if peer in case:
-            yield [COMMANDS[name], f"{ratio(case, RATE, peer):.2f}", *(pair(both(case, one, peer)) for one in [P99, SERVER])]
-
-
 def overload(cases: Cases) -> Rows:
     yield ["Light user's p99 ms, alone", "Under overload", "Heavy user's puts/s"]
     yield [number(median(cases["fairness"][NOMAD], name)) for name in ["light p99 ms, alone", "light p99 ms", RATE]]
@@ -146,10 +138,8 @@ def failover(cases: Cases) -> Rows:
             yield [figure.removesuffix(", ms"), *(f"{median(runs, figure):,.0f}" for runs in columns)]
 
 
-# The result file and the rows of each table.
-TABLES: dict[str, tuple[str, Callable[[Cases], Rows]]] = {
-    rows.__name__: (rows.__name__, rows) for rows in [growth, processes, shared, contention, redis, overload, failover]
-} | {"replicated-redis": ("redis", replicated_redis)}
+# Each table has the name of its result file.
+TABLES: list[Callable[[Cases], Rows]] = [growth, processes, shared, contention, redis, overload, failover]
 
 
 def table(rows: Rows) -> str:
@@ -190,7 +180,7 @@ def headline(results: Results) -> Iterator[str]:
 
 
 def regions(results: Results) -> dict[str, str]:
-    texts = {name: table(rows(results[file]["cases"])) if file in results else "" for name, (file, rows) in TABLES.items()}
+    texts = {rows.__name__: table(rows(results[rows.__name__]["cases"])) if rows.__name__ in results else "" for rows in TABLES}
     if texts["growth"]:
         texts["growth"] = f"![Puts per second while three nodes join three saturated nodes](images/{CHART.name})\n\n" + texts["growth"]
     return texts | {"setup": paragraph(*setup(results)), "headline": paragraph(*headline(results))}

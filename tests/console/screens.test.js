@@ -292,10 +292,11 @@ test('a narrow screen keeps every action, with 44 px targets', async (t) => {
 test("a proxy's error after a write is reported as an unknown outcome", async (t) => {
   const { page, mock } = await start(t, 'healthy', `#/${keyPath(SAMPLE_KEY)}`);
   await settled(page);
-  mock.scenario.replies['v1/kv'] = { status: 502, body: '<h1>Bad Gateway</h1>' };
+  mock.scenario.replies['v1/kv/edit?dry_run'] = { status: 200, body: {} };
+  mock.scenario.replies['v1/kv/edit'] = { status: 502, body: '<h1>Bad Gateway</h1>' };
   await page.getByRole('button', { name: 'Delete', exact: true }).click();
   await page.locator('.notice').getByText('may or may not have been applied').waitFor();
-  assert.equal(mock.requests.filter((request) => request.startsWith('DELETE')).length, 1);
+  assert.equal(mock.requests.filter((request) => /^POST v1\/kv\/edit(?!.*dry_run)/.test(request)).length, 1);
 });
 
 test('after a failed import the page reloads once, and then reports the error', async (t) => {

@@ -146,12 +146,6 @@ impl List<'_> {
 
     /// Returns the positions in `range` that hold `value`, in ascending order.
     pub fn find_within(&mut self, range: Range<u64>, value: &Bytes) -> Result<Vec<u64>, CollectionError> {
-        let entries = self.items.range(range.clone(), &mut self.pager)?;
-        // Read only values of the same length, because they may be in overflow pages.
-        let candidates = range.zip(&entries).filter(|(_, entry)| entry.value.len() == value.len() as u64);
-        let (positions, candidates): (Vec<u64>, Vec<&Value>) =
-            candidates.map(|(at, entry)| (at, &entry.value)).unzip();
-        let values = self.pager.values(candidates)?;
-        Ok(positions.into_iter().zip(values).filter(|(_, other)| other == value).map(|(at, _)| at).collect())
+        self.items.find(range, value, &mut self.pager)
     }
 }

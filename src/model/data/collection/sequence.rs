@@ -13,7 +13,7 @@ use super::CollectionError;
 use super::encoding::{Reader, put_number};
 use super::entry::{Entry, TreeLayout, Value, total_stored_bytes};
 use super::pager::Pager;
-use super::tree::{Tree, TreePosition};
+use super::tree::{Tree, TreePosition, ValueSearch};
 
 /// While a collection is open, its ends may hold this many entries before most of them move to the tree.
 const ENDS_OPEN_MAX: usize = 512;
@@ -105,6 +105,27 @@ impl Sequence {
         }
         found.extend(self.back.range(within(back)).cloned());
         Ok(found)
+    }
+
+    /// Returns the positions in `range` that hold `value`, in ascending order.
+    pub fn find(
+        &mut self,
+        range: Range<u64>,
+        value: &[u8],
+        pager: &mut Pager,
+    ) -> Result<Vec<u64>, CollectionError> {
+        let (mut search, in_front) = (ValueSearch::new(value, range), self.front.len() as u64);
+        search.examine(0, &self.front);
+        search.examine_tree(in_front, &mut self.middle, pager)?;
+        search.examine(in_front + self.middle.count(), &self.back);
+        let values = pager.values(search.candidates.iter().map(|(_, value)| value))?;
+        Ok(search
+            .candidates
+            .iter()
+            .zip(values)
+            .filter(|(_, other)| other == value)
+            .map(|((at, _), _)| *at)
+            .collect())
     }
 
     pub fn remove(&mut self, range: Range<u64>, pager: &mut Pager) -> Result<(), CollectionError> {

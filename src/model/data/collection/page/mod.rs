@@ -23,6 +23,7 @@ mod partial;
 use std::ops::Range;
 
 use bytes::Bytes;
+use memchr::memmem::Finder;
 
 use super::encoding::{Reader, number_bytes, put_number, put_string};
 use super::entry::{Entry, TreeLayout, total_stored_bytes};
@@ -183,13 +184,13 @@ impl Branch {
     }
 
     fn read_entries(&self, layout: TreeLayout, mut reader: Reader) -> Result<Vec<Entry>, CollectionError> {
-        // Most entries take more than 8 bytes, and a page with a long name has only one entry.
-        let mut entries = Vec::with_capacity((reader.buffer().len() / 8).min(CAPACITY_MAX));
+        // Most entries take more than 32 bytes, and a page with a long name has only one entry.
+        let mut entries: Vec<Entry> = Vec::with_capacity((reader.buffer().len() / 32).min(CAPACITY_MAX));
         while !reader.is_done() {
             entries.push(Entry::read(layout, &mut reader)?);
         }
-        let is_sorted = !layout.has_keys || entries.is_sorted_by(|a: &Entry, b| a.key < b.key);
-        if !is_sorted || entries.first().is_none_or(|first| first.key < self.first) {
+        let is_sorted = || entries[0].key >= self.first && entries.is_sorted_by(|a, b| a.key < b.key);
+        if entries.is_empty() || layout.has_keys && !is_sorted() {
             return Err(OUT_OF_ORDER);
         }
         Ok(entries)
@@ -254,11 +255,29 @@ impl Branch {
     ) -> Result<Option<&mut Node>, CollectionError> {
         self.decode_fully(level, layout);
         if self.node.is_none() {
-            let Some(page) = pager.read(self.page)? else { return Ok(None) };
-            self.node = Some(Node::read(self, level, layout, &page)?);
-            self.stored = page;
+            if !self.load(pager)? {
+                return Ok(None);
+            }
+            self.node = Some(Node::read(self, level, layout, &self.stored)?);
         }
         Ok(self.node.as_mut())
+    }
+
+    /// Reads the page without decoding it. Returns false if the pager has recorded it as missing.
+    fn load(&mut self, pager: &mut Pager) -> Result<bool, CollectionError> {
+        if self.stored.is_empty() {
+            let Some(page) = pager.read(self.page)? else { return Ok(false) };
+            self.stored = page;
+        }
+        Ok(true)
+    }
+
+    /// Whether a search for a value must open this leaf. A missing leaf is recorded, and need not be opened.
+    pub fn may_hold(&mut self, value: &Finder, pager: &mut Pager) -> Result<bool, CollectionError> {
+        if self.node.is_some() || self.has_overflow {
+            return Ok(true);
+        }
+        Ok(self.load(pager)? && value.find(&self.stored).is_some())
     }
 
     /// Like [`Branch::open`] for an inner page, but may decode only the child that contains `key`.

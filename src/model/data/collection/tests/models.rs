@@ -70,14 +70,17 @@ fn assert_list_matches(row: &Row, model: &[Bytes]) {
         row.read(|list: &mut List| Ok((list.range(0..length)?, list.range(from..to)?, list.len())));
     assert_eq!(some, model[from as usize..to as usize]);
     assert_eq!((&all[..], count), (model, length));
-    for end in [End::First, End::Last] {
-        let (found, ..) = row.read(|list: &mut List| list.find(&value(0), end, 3, length));
-        let mut places: Vec<u64> = (0..length).filter(|at| model[*at as usize] == value(0)).collect();
-        if end == End::Last {
+    // A part of an item occurs in the bytes of its page, but is no match.
+    let present = model.iter().step_by(model.len() / 4 + 1);
+    for item in present.flat_map(|item| [item.clone(), item.slice(item.len() / 2..)]).chain([value(0)]) {
+        let mut places: Vec<u64> = (0..length).filter(|at| model[*at as usize] == item).collect();
+        let (within, ..) = row.read(|list: &mut List| list.find_within(from..to, &item));
+        assert!(within.iter().eq(places.iter().filter(|at| (from..to).contains(*at))));
+        for end in [End::First, End::Last] {
+            let (found, ..) = row.read(|list: &mut List| list.find(&item, end, 3, length));
+            assert_eq!(found, places[..places.len().min(3)]);
             places.reverse();
         }
-        places.truncate(3);
-        assert_eq!(found, places);
     }
 }
 

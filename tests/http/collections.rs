@@ -313,6 +313,31 @@ async fn a_retry_at_another_node_gets_the_first_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_first_attempt_on_an_old_snapshot_has_the_current_result() {
+    let (cluster, _client) = Cluster::start_replicated(3, "m").await;
+    let http = Http::admin(&cluster, 0).await;
+    let nodes = [http.clone(), http.at(&cluster, 1).accepted().await, http.at(&cluster, 2).accepted().await];
+
+    // A follower learns of a commit later than the caller does.
+    let id = write_id(&http, 1).await.unwrap();
+    for (sequence, node) in (1..=60).zip(nodes.iter().cycle()) {
+        let request = push("z/list", "a", Some(proto::WriteId { sequence, ..id }));
+        let retried =
+            if sequence % 4 == 0 { Some(update(&http, &as_retry(&request)).await.unwrap()) } else { None };
+        let first = update(node, &request).await.unwrap();
+        assert!(
+            first.result == sequence as i64 && retried.is_none_or(|it| it == first),
+            "{sequence}: {first:?}"
+        );
+    }
+
+    // No write is needed for a key to expire.
+    http.put("/v1/kv?key=z/ends&ttl_ms=300").body("v").await.ok();
+    eventually("the key expires", async || http.get("/v1/kv?key=z/ends").await.status == 404).await;
+    assert_eq!(update(&http, &push("z/ends", "a", write_id(&http, 61).await)).await.unwrap().result, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn refusals_change_nothing_and_name_their_cause() {
     let cluster = Cluster::single();
     succeeds(&cluster, "class set cache/ ephemeral -y");

@@ -465,6 +465,11 @@ impl Host {
         caller.name().and_then(|name| access.user(name)).map_or(0, |user| user.record.created_at_ms)
     }
 
+    /// The highest timestamp that this node has applied. Later writes may have been acknowledged elsewhere.
+    pub fn highest_applied(&self) -> Timestamp {
+        self.0.node.clock.highest_applied()
+    }
+
     /// The metadata timestamp at which the caller's user was created. `None` if the stored user has no incarnation.
     pub fn user_incarnation(&self, caller: &Caller) -> Option<u64> {
         Some(self.0.node.requests.view.current().user_incarnations.get(caller.name()?)?.0)

@@ -9,12 +9,14 @@
 //!
 //! - An update takes effect at most once, and each retry gets the first result or refusal, at any node: guarded by
 //!   `collections::a_retry_at_another_node_gets_the_first_response`.
+//! - The snapshot of a first attempt can be old, but its result is current: guarded by
+//!   `collections::a_first_attempt_on_an_old_snapshot_has_the_current_result`.
 //! - A `WriteId` is not executed once its record could have expired: guarded by
 //!   `collections::refusals_change_nothing_and_name_their_cause`.
 
 use std::time::Duration;
 
-use nodenomad_client::{Error, TxnAttempts};
+use nodenomad_client::{Client, Error, TxnAttempts};
 use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::data::key::{Key, KeyRange};
 use nodenomad_model::wire::{self, operation::Change};
@@ -79,26 +81,31 @@ impl UpdateIdentity {
     ) -> Result<AcceptResult, Problem> {
         // Every user can read its own records, so the lookup does not check the permissions that the write needs.
         call.caller().authorize_write(write.clone()).or_problem(CANNOT_UPDATE)?;
-        let created_at_ms = call.host().user_created_at_ms(call.caller());
         let client = call.client_for_update();
-        let ranges = [KeyRange::of(key), KeyRange::of(&self.record_key)];
         let mut attempts = TxnAttempts::within(&client, call.timeout());
-        let mut last_conflict = None;
+        // The commit validates all that was read, so a first attempt saves the round for a fresh snapshot.
+        let recent = call.host().highest_applied();
+        if self.write_id.is_some_and(|id| !id.retry)
+            && let Ok(None) = self.recorded(call, &client, recent).await
+            && let Ok((transaction, result)) = self.prepare(call, &write, recent).await
+        {
+            match attempts.commit(&transaction).await {
+                Ok(committed) => return Ok(AcceptResult { stamp: committed.stamp.0, ..result }),
+                Err(Error::Conflict(_) | Error::TooOld(_) | Error::Invalid(_)) => {}
+                Err(error) => return Err(error).or_problem(CANNOT_UPDATE),
+            }
+        }
+        let (ranges, mut last_conflict) = ([KeyRange::of(key), KeyRange::of(&self.record_key)], None);
         loop {
             let at = read::snapshot(call, &ranges).await?;
-            let found = find_record(&client, &self.record_key, at, &self.request_hash, created_at_ms).await?;
-            if let Some((record, committed_at)) = found {
-                return Ok(AcceptResult { stamp: committed_at.0, ..record.update.unwrap_or_default() });
+            if let Some(result) = self.recorded(call, &client, at).await? {
+                return Ok(result);
             }
             // A duplicate may have caused the conflict, so the record is checked once more before it is reported.
             if let Some(conflict) = last_conflict {
                 return Err(conflict).or_problem(CANNOT_UPDATE);
             }
-            self.check_age(at)?;
-            let prepared = call.caller().prepare_write(write.clone(), at, call.timeout()).await;
-            let (mut transaction, result) = prepared.or_problem(CANNOT_UPDATE)?;
-            transaction.relies_on.push(key_dependency(&self.record_key, None));
-            transaction.then.push(self.record_of(result.clone(), created_at_ms));
+            let (transaction, result) = self.prepare(call, &write, at).await?;
             match attempts.commit(&transaction).await {
                 Ok(committed) => return Ok(AcceptResult { stamp: committed.stamp.0, ..result }),
                 Err(conflict @ Error::Conflict(_)) => {
@@ -107,6 +114,34 @@ impl UpdateIdentity {
                 Err(error) => return Err(error).or_problem(CANNOT_UPDATE),
             }
         }
+    }
+
+    /// The result of an attempt that has committed by `at`.
+    async fn recorded(
+        &self,
+        call: &Call,
+        client: &Client,
+        at: Timestamp,
+    ) -> Result<Option<AcceptResult>, Problem> {
+        let created_at_ms = call.host().user_created_at_ms(call.caller());
+        let found = find_record(client, &self.record_key, at, &self.request_hash, created_at_ms).await?;
+        Ok(found.map(|(record, stamp)| AcceptResult { stamp: stamp.0, ..record.update.unwrap_or_default() }))
+    }
+
+    /// Evaluates the write as of `at`, when it had no record. The transaction also writes the record of the result.
+    async fn prepare(
+        &self,
+        call: &Call,
+        write: &AvailableWrite,
+        at: Timestamp,
+    ) -> Result<(wire::Transaction, AcceptResult), Problem> {
+        self.check_age(at)?;
+        let created_at_ms = call.host().user_created_at_ms(call.caller());
+        let prepared = call.caller().prepare_write(write.clone(), at, call.timeout()).await;
+        let (mut transaction, result) = prepared.or_problem(CANNOT_UPDATE)?;
+        transaction.relies_on.push(key_dependency(&self.record_key, None));
+        transaction.then.push(self.record_of(result.clone(), created_at_ms));
+        Ok((transaction, result))
     }
 
     /// The absence of a record proves nothing about a `WriteId` whose record could have expired by `at`.

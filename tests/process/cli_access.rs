@@ -70,6 +70,9 @@ fn roles(c: &Cluster) -> PathBuf {
     let ann = add_user(c, "ann", "shop");
     expect_exit(&ann, "kv put shop/orders/1 x", 0);
     assert_eq!(expect_exit(&ann, "kv get shop/orders/1", 0).text(), "x");
+    let rows = c.dir().join("rows.jsonl");
+    std::fs::write(&rows, r#"{"key":"shop/orders/2","value":"y","expires_at_ms":4102444800000}"#).unwrap();
+    expect_exit(&ann, &format!("kv batch {}", rows.display()), 0);
     let refused = expect_exit(&ann, "kv put shop/prices/1 x", 4);
     assert!(refused.err.contains("ann may not write shop/prices/1"), "{refused:?}");
     expect_exit(&ann, "range a z", 4);

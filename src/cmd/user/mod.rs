@@ -12,7 +12,6 @@ use clap::Subcommand;
 use nodenomad_admin::certs;
 use nodenomad_admin::users::{self, RoleChange};
 use nodenomad_client::{Client, private_file};
-use nodenomad_machine::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_net::identity::certificate_expiry_ms;
 use nodenomad_view::access::{UserView, user};
 use serde::Serialize;
@@ -179,10 +178,14 @@ impl User {
 
 async fn list(ui: &Ui, client: &Client) -> Result<(), Failure> {
     let mut directory = nodenomad_admin::access::directory(client).await?;
-    for record in &mut directory.users {
-        record
-            .limit
-            .take_if(|limit| limit.expires_at_ms.is_some_and(|at_ms| at_ms <= SystemWallClock.now_ms()));
+    if directory.users.iter().filter_map(|record| record.limit).any(|limit| limit.expires_at_ms.is_some()) {
+        // Limits expire by the nodes' wall clocks.
+        let snapshot =
+            client.fresh_snapshot().await.or_fail(|| "cannot read the cluster's time".to_owned())?;
+        let now_ms = snapshot.at().ms().saturating_sub(client.time_lead_ms());
+        for record in &mut directory.users {
+            record.limit.take_if(|limit| limit.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
+        }
     }
     let views: Vec<_> = directory.users.iter().map(|it| user(it, &directory.credentials)).collect();
     let row = |user: &UserView| {

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nodenomad_client::{BatchOperation, Cause, Client, Error};
-use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_view::batch::change::Change;
 use serde::Serialize;
@@ -265,8 +264,12 @@ struct ClusterTime(OnceCell<(u64, Instant)>);
 impl ClusterTime {
     /// Returns the milliseconds since the Unix epoch.
     async fn now_ms(&self, client: &Client) -> Result<u64, Failure> {
-        let fetch =
-            async || Ok::<_, Failure>((Timestamp(session::status(client).await?.now).ms(), Instant::now()));
+        // Unlike the cluster's status, a snapshot needs no permission.
+        let fetch = async || {
+            let snapshot =
+                client.fresh_snapshot().await.or_fail(|| "cannot read the cluster's time".to_owned())?;
+            Ok::<_, Failure>((snapshot.at().ms(), Instant::now()))
+        };
         let (then_ms, since) = self.0.get_or_try_init(fetch).await?;
         Ok(then_ms + since.elapsed().as_millis() as u64)
     }

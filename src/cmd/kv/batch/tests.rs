@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nodenomad_model::clock::time::Timestamp;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt, BufReader};
 

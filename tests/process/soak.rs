@@ -1,7 +1,7 @@
 //! A soak test: a cluster serves a steady open-loop load for an hour, while its shards migrate, split and merge.
 //! Nodes join and drain ([`membership`]), and the cluster balances a moving [`hot_range`]. An index, views, jobs and
-//! scrubs run throughout ([`background`]), as do a Redis [`queue`], [`watches`] and the [`backup`] log. At the end,
-//! the backup is restored into a new cluster, which must have the same state.
+//! scrubs run throughout ([`background`]), as do a Redis [`queue`], [`watches`], a contended key with a feed
+//! ([`sales`]) and the [`backup`] log. At the end, the backup is restored into a new cluster, which must have the same state.
 //!
 //! In the first half, every node is restarted twice and one is killed. No node restarts in the second half, because a
 //! restart would hide a leak. The last quarter must then need about as much as the quarter before it.
@@ -17,6 +17,7 @@ mod background;
 mod hot_range;
 mod membership;
 mod queue;
+mod sales;
 mod watches;
 mod backup;
 
@@ -37,6 +38,7 @@ use crate::support::{Cluster, PROGRAM_OVERRIDE};
 use crate::travel::{NODES, Resharder};
 use backup::BackupLog;
 use membership::Membership;
+use sales::Sales;
 use watches::{Put, Watches};
 
 const REQUESTS_PER_S: u32 = 500;
@@ -167,6 +169,7 @@ async fn requests_stay_fast_and_resources_level_off() {
     let (begin, duration) = (Instant::now(), Duration::from_secs(seconds));
     let until = begin + duration;
     let watches = Watches::start(&client, before_load, until);
+    let sales = Sales::start(&client, until).await;
     let load = tokio::spawn(load(client.clone(), begin, until));
     let background = spawn_thread(&client, move |client| background::run(client, views, begin, until));
     let hot_queries = spawn_thread(&client, move |client| hot_range::query(client, begin, until));
@@ -203,6 +206,7 @@ async fn requests_stay_fast_and_resources_level_off() {
     let load_steps = hot_range::load_steps(&cluster);
     println!("queries by hot range: {hot_queries:?}\n{} steps for load: {load_steps:#?}", load_steps.len());
     watches.finish(&client, &puts).await;
+    sales.finish(&client).await;
     queue.join().expect("the queue has panicked; see above");
     membership.finish(&mut cluster);
     assert_eq!(faults, 2 * NODES + 1);

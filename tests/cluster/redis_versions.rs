@@ -140,6 +140,7 @@ fn consecutive_writes_of_a_paged_collection_share_their_pages() {
         let mut connection = gateways.connect(0).await.unwrap();
         let push = split_args(&format!("RPUSH c {}", "x".repeat(200)));
         connection.pipeline(&vec![push.clone(); 100]).await.unwrap();
+        connection.pipeline(&[split_args("EXPIRE c 1000")]).await.unwrap();
         let start = client.fresh_snapshot().await.unwrap().at();
         // The gateway receives this pipeline in one read, so it is one batch.
         let pipeline = [vec![push.clone(); 10], vec![split_args("SET a 1")], vec![push; 15]].concat();
@@ -153,6 +154,7 @@ fn consecutive_writes_of_a_paged_collection_share_their_pages() {
             let rows = snapshot.stored(KeyRange::user(), Timestamp::ZERO).try_concat().await.unwrap();
             let (pages, keys): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.kind == RowKind::Page);
             page_stamps.extend(pages.iter().map(|row| row.stamp).filter(|stamp| *stamp > start));
+            assert!(keys.last().unwrap().expires_at_ms.is_some(), "each version keeps the TTL");
             let head = keys.last().unwrap().value.clone().unwrap();
             let pages = pages.iter().map(|row| (row.key.page_number().unwrap(), row.value.clone().unwrap()));
             let pages = Box::new(StoredPages(pages.collect()));

@@ -77,8 +77,8 @@ fn new_certificate_replaces_one_that_the_cluster_does_not_renew() {
 
 /// Relays UDP between `front` and `node`, and delays the packets to the node by [`DELAY`].
 async fn relay_slowly(front: UdpSocket, node: SocketAddr) {
-    // One queue keeps the packets in order.
-    let (queue, mut delayed) = mpsc::unbounded_channel::<(Instant, Arc<UdpSocket>, Vec<u8>)>();
+    // One queue keeps the packets in order. Like a router, it drops those that do not fit.
+    let (queue, mut delayed) = mpsc::channel::<(Instant, Arc<UdpSocket>, Vec<u8>)>(1024);
     tokio::spawn(async move {
         while let Some((due, back, packet)) = delayed.recv().await {
             sleep_until(due).await;
@@ -94,7 +94,7 @@ async fn relay_slowly(front: UdpSocket, node: SocketAddr) {
             tokio::spawn(relay_responses(back.clone(), front.clone(), sender));
             entry.insert(back);
         }
-        let _ = queue.send((Instant::now() + DELAY, backs[&sender].clone(), buffer[..length].to_vec()));
+        let _ = queue.try_send((Instant::now() + DELAY, backs[&sender].clone(), buffer[..length].to_vec()));
     }
 }
 

@@ -196,8 +196,8 @@ pub enum Cause {
         // The raw name keeps this error out of the chain of sources, where it would say that nothing was changed.
         r#source: Box<Error>,
     },
-    /// The task that was sending the write panicked or was cancelled.
-    #[error("the task that was sending the write was terminated")]
+    /// The task that was handling the request panicked or was cancelled.
+    #[error("the task that was handling the request was terminated")]
     Abandoned,
     /// The key is invalid.
     #[error(transparent)]

@@ -29,6 +29,11 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { kx_groups, ..default_provider() })
 }
 
+/// Makes [`provider`] that of the libraries which build their own TLS configuration, unless the process already has one.
+pub fn install_provider() {
+    _ = Arc::unwrap_or_clone(provider()).install_default();
+}
+
 /// Returns the root store with the CA of `identity` and the other trusted CAs.
 pub fn roots(identity: &Identity, trust: &Trust) -> Result<Arc<RootCertStore>, Error> {
     let mut roots = RootCertStore::empty();

@@ -139,6 +139,8 @@ impl Client {
 
     /// Returns the value that each key had before a change of a watch or a feed, or `None` if it was absent or held a
     /// collection. Call it soon after the delivery, and before the feed advances.
+    ///
+    /// The result has no size limit, so pass a large batch in slices.
     pub async fn previous_values(&self, changes: &[Change]) -> Result<Vec<Option<Bytes>>, Error> {
         let read = |set: &[Change]| {
             let snapshot = self.peeking().snapshot(set[0].stamp.previous());

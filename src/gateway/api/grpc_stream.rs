@@ -80,8 +80,8 @@ impl Requests {
     }
 
     /// Returns the permits for not reading the stream for a while, or `None` if that could stall its connection.
-    pub fn pause(&self) -> Option<Option<[SemaphorePermit<'_>; 2]>> {
-        self.queue.as_deref().map_or(Some(None), |queue| queue.enter().map(Some))
+    pub fn pause(&self) -> Option<Vec<SemaphorePermit<'_>>> {
+        self.queue.as_deref().map_or(Some(Vec::new()), |queue| queue.enter().map(Vec::from))
     }
 
     /// Returns the request that has begun, with the context that holds its memory. Cancelling this function loses a part of

@@ -203,7 +203,7 @@ impl CallReader {
 
     /// Waits until the stream may have one more result. Returns `None` if the stream must end instead.
     async fn reserve_result(&mut self) -> Option<mpsc::OwnedPermit<Ended>> {
-        let _paused = if self.results.capacity() == 0 { self.requests.pause()? } else { None };
+        let _paused = if self.results.capacity() == 0 { self.requests.pause()? } else { Vec::new() };
         self.results.clone().reserve_owned().await.ok()
     }
 

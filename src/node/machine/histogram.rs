@@ -2,7 +2,7 @@
 //! atomic additions and no search.
 //!
 //! Observed values are integers (nanoseconds, bytes, entries). Bucket bounds grow by a power of two, so the
-//! bucket is found by counting leading zeros. `benches/observe` measures the cost.
+//! bucket is found by counting leading zeros.
 //!
 //! Guarantees: each observation is counted in exactly one bucket. If the histogram is read during concurrent
 //! observations, its sum and its buckets may be from different moments. The histogram does not know which

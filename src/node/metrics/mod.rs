@@ -5,10 +5,9 @@
 //! only defines each metric's name, its meaning and how to read it, as one row of [`all`].
 //! `docs/reference/metrics.md` is generated from the same rows.
 //!
-//! `benches/observe` measured 17 ns per histogram observation, 8 ns per counter increment and 26 ns per clock
-//! read. On a leader, each write makes one observation, one increment and two clock reads (77 ns), in
-//! addition to timing the request. An entry with two followers and its own log batch makes eight observations
-//! and six clock reads (292 ns), which its writes share.
+//! On a leader, each write makes one observation, one increment and two clock reads, in addition to timing the
+//! request. An entry with two followers and its own log batch makes eight observations and six clock reads, which
+//! its writes share.
 //!
 //! Per-replica metrics are read from the replica, so they disappear with it. The number of time series is
 //! therefore bounded by the number of replicas on the node, and of data classes.

@@ -74,8 +74,7 @@ impl HttpTransport {
         timeouts: Timeouts,
     ) -> Result<HttpTransport, reqwest::Error> {
         let Timeouts { idle_timeout, first_contact_timeout, .. } = timeouts;
-        // This has no effect if a provider is already installed.
-        _ = std::sync::Arc::unwrap_or_clone(nodenomad_net::tls::provider()).install_default();
+        nodenomad_net::tls::install_provider();
         let client = client
             .user_agent(concat!("nomad/", env!("CARGO_PKG_VERSION")))
             .redirect(reqwest::redirect::Policy::none())

@@ -95,8 +95,7 @@ impl ExportConfig {
     }
 
     fn client(&self) -> Result<reqwest::Client, String> {
-        // This has no effect if a provider is already installed.
-        _ = std::sync::Arc::unwrap_or_clone(nodenomad_net::tls::provider()).install_default();
+        nodenomad_net::tls::install_provider();
         let client = reqwest::Client::builder()
             .user_agent(concat!("nomad/", env!("CARGO_PKG_VERSION")))
             .default_headers(self.headers.clone())

@@ -300,7 +300,7 @@ fn random_clusters_converge_and_then_ignore_noise() {
     }
 }
 
-/// Prints the time of the slowest round, which `benches/README.md` reports.
+/// Prints the time of the slowest round.
 #[test]
 #[ignore = "slow"]
 fn a_hundred_nodes_converge() {

@@ -113,7 +113,8 @@ def test_every_kv_method(cluster: Cluster) -> None:
     assert [found["row"]["value"] for found in kv.call("GetMany", keys=[b, a])["results"]] == [b64("two"), b64("again")]
     responses = kv.stream("Multiplex", calls=[{"get": {"key": a}}])
     (multiplexed,) = [result for response in responses for result in response.get("results", [])]
-    assert multiplexed["get"]["row"]["value"] == b64("again") and responses[-1]["last"]
+    assert multiplexed["get"]["row"]["value"] == b64("again")
+    assert responses[-1]["last"]
     assert kv.call("Count", range=everything)["count"] == "3"
     assert kv.call("DeletePrefix", prefix=b64("/kv/"))["deleted"] == "3"
     assert cluster.http.request("PUT", "/v1/graph?graph=/kv-graph/").status < 300

@@ -482,15 +482,10 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
         StartError::Listen { .. } => {
             (Exit::Usage, "use another --listen or --http address (port 0 picks a free port)")
         }
-        // A refusal is only text. All releases use these words for a mismatch of versions, and for a bad token.
-        StartError::Join(JoinError::Refused(reason)) if reason.contains(" supports ") => (
+        StartError::Join(JoinError::Refused(_)) => (
             Exit::Forbidden,
-            "upgrade the cluster or this node, whichever is older, and retry with the same directory and token",
+            "fix the cause above and retry; only an invalid or expired token needs a new one (nomad token new)",
         ),
-        StartError::Join(JoinError::Refused(reason)) if reason.contains("token") => {
-            (Exit::Forbidden, "retry with a new token (nomad token new)")
-        }
-        StartError::Join(JoinError::Refused(_)) => (Exit::Forbidden, RETRY),
         StartError::Join(JoinError::OldCluster { .. }) => {
             (Exit::Usage, "upgrade the cluster to this release, and retry with the same directory and token")
         }
@@ -557,19 +552,6 @@ mod tests {
         assert!(failure.exit == Exit::Usage && failure.hint.contains("nomad token new"), "{failure:?}");
         std::fs::write(data.path().join(member::FILE), "").unwrap();
         assert!(check_directory(&serve.resolve().unwrap()).is_ok());
-    }
-
-    #[test]
-    fn refused_join_suggests_a_new_token_only_for_a_bad_token() {
-        for (reason, expected) in [
-            ("the cluster has version 2, and the program that wants to join supports 5 to 6", "upgrade"),
-            ("the cluster is at version 4, but the binary of the joining node supports 5 to 6", "upgrade"),
-            ("member n2 responds at 10.0.0.2:7300", "fix the cause"),
-            ("this token has expired", "nomad token new"),
-        ] {
-            let (_, hint) = classify(&StartError::Join(JoinError::Refused(reason.to_owned())));
-            assert!(hint.contains(expected), "{reason}: {hint}");
-        }
     }
 
     #[test]

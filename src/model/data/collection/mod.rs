@@ -68,6 +68,7 @@ mod pager;
 mod page;
 mod balance;
 mod tree;
+mod value_search;
 pub mod rng;
 mod name_index;
 mod sequence;

@@ -13,7 +13,8 @@ use super::CollectionError;
 use super::encoding::{Reader, put_number};
 use super::entry::{Entry, TreeLayout, Value, total_stored_bytes};
 use super::pager::Pager;
-use super::tree::{Tree, TreePosition, ValueSearch};
+use super::tree::{Tree, TreePosition};
+use super::value_search::ValueSearch;
 
 /// While a collection is open, its ends may hold this many entries before most of them move to the tree.
 const ENDS_OPEN_MAX: usize = 512;

@@ -74,7 +74,7 @@ def work(number):
                 except redis.ResponseError as error:
                     assert str(error).startswith("INSUFFICIENT "), error
                 transfers[0] += 1
-    except Exception as error:  # noqa: BLE001: every error must be reported
+    except Exception as error:  # noqa: BLE001  # every error must be reported
         errors.append(repr(error))
 
 

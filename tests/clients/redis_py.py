@@ -26,7 +26,7 @@ def work(number):
             if done[number] % 20 == 0:
                 with client.lock("py:lock" + str(number), timeout=10) if HAS_SCRIPTS else NoLock():
                     client.publish("py:news", f"{number}:{done[number]}")
-    except Exception as error:  # noqa: BLE001: every error must be reported
+    except Exception as error:  # noqa: BLE001  # every error must be reported
         errors.append(repr(error))
 
 

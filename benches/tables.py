@@ -92,7 +92,7 @@ def growth(cases: Cases) -> Rows:
         f"{figure('lowest 20 s / control'):.0%}",
         time("seconds to recover"),
         time("seconds to 1.5 times the control"),
-        f"{figure('final rate / final rate of the control'):.0%}",
+        f"{figure('ops/s') / figure('ops/s of the control'):.0%}",
         f"{figure('failed requests'):,.0f}",
     ]
 
@@ -166,7 +166,8 @@ def setup(results: Results) -> Iterator[str]:
 def headline(results: Results) -> Iterator[str]:
     if "growth" in results:
         runs = results["growth"]["cases"]["growth"][NOMAD]
-        lowest, final = (median(runs, name) for name in ["lowest 20 s / control", "final rate / final rate of the control"])
+        lowest, final = (median(runs, name) for name in ["lowest 20 s / control", "ops/s"])
+        final /= median(runs, "ops/s of the control")
         yield f"When three nodes join three saturated ones with 2 GiB, the rate of puts dips to {lowest:.0%},"
         yield f"and then reaches {final:.0%} within three minutes."
     if "processes" in results:

@@ -168,7 +168,7 @@ def headline(results: Results) -> Iterator[str]:
         runs = results["growth"]["cases"]["growth"][NOMAD]
         lowest, final = (median(runs, name) for name in ["lowest 20 s / control", "ops/s"])
         final /= median(runs, "ops/s of the control")
-        yield f"When three nodes join three saturated ones with 2 GiB, the rate of puts dips to {lowest:.0%},"
+        yield f"When three nodes join three saturated ones with 2 GiB, the rate of puts dips to {lowest:.0%} of a control's,"
         yield f"and then reaches {final:.0%} within three minutes."
     if "processes" in results:
         ratios = list(map(ratio, results["processes"]["cases"].values()))

@@ -115,6 +115,12 @@ def test_every_kv_method(cluster: Cluster) -> None:
     (multiplexed,) = [result for response in responses for result in response.get("results", [])]
     assert multiplexed["get"]["row"]["value"] == b64("again")
     assert responses[-1]["last"]
+    kv.call("CreateFeed", name="kv", prefix=b64("/kv/"))
+    assert kv.call("Add", key=count, add={"by": 5, "max": 2})["value"] == "2"
+    batches = kv.stream("FollowFeed", name="kv", once=True)
+    assert [change["key"] for batch in batches for changed in batch["sets"] for change in changed["changes"]] == [count]
+    assert [feed["name"] for feed in kv.call("ListFeeds")["feeds"]] == ["kv"]
+    assert kv.call("DeleteFeed", name="kv")["existed"]
     assert kv.call("Count", range=everything)["count"] == "3"
     assert kv.call("DeletePrefix", prefix=b64("/kv/"))["deleted"] == "3"
     assert cluster.http.request("PUT", "/v1/graph?graph=/kv-graph/").status < 300

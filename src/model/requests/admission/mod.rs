@@ -51,6 +51,8 @@ pub const LIGHT_RESERVE: usize = 16;
 pub const SLOT_BYTES: usize = 4 << 10;
 /// The most slots of one write, so that several large writes still run at a time.
 pub const WRITE_SLOTS_MAX: usize = CONCURRENCY_MIN / 8;
+/// A page of a range with this encoded size costs as much CPU time as hundreds of point reads.
+pub const LARGE_PAGE_BYTES: usize = 64 << 10;
 /// The average slots per request are multiplied by this number.
 const SLOTS_SCALE: u64 = 256;
 /// A connection whose queued requests have this many slots is not light, even while none of them waits.

@@ -83,6 +83,8 @@ pub enum Reason {
     FeedBroken,
     /// The feed is not at the start of the batch, so nothing was written. Follow the feed again.
     FeedMoved,
+    /// A feed with this name has another prefix, or keeps its changes for another time.
+    FeedExists,
     /// The sum of an addition would be outside its bounds.
     BoundExceeded,
     /// The user has reached a rate limit, which the message names.
@@ -104,6 +106,7 @@ impl Reason {
             Reason::StopsWork => "stops_work",
             Reason::FeedBroken => "feed_broken",
             Reason::FeedMoved => "feed_moved",
+            Reason::FeedExists => "feed_exists",
             Reason::BoundExceeded => "bound_exceeded",
             Reason::QueryOverflow => "query_overflow",
             Reason::Accepted { .. } => "accepted",
@@ -178,6 +181,8 @@ pub const STOPS_WORK: &str =
 pub const FEED_BROKEN: &str = "the feed {} is broken: {}";
 /// Refuses the use of a position row that belongs to no feed which the user can see.
 pub const FEED_GONE: &str = "the feed has been removed, or its keys can no longer be read";
+/// Takes the name of the feed.
+pub const FEED_EXISTS: &str = "the feed {} exists with another prefix or time to keep changes";
 /// Refuses to advance a feed.
 pub const FEED_MOVED: &str =
     "the feed is not at the start of this batch; another consumer may have advanced it";
@@ -219,7 +224,7 @@ pub const REMOVED: &str = "{} was removed from the cluster";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
-const TEMPLATES: [(&str, Reason); 25] = [
+const TEMPLATES: [(&str, Reason); 26] = [
     (TIME_AHEAD, Reason::TimeAhead),
     (NO_QUORUM, Reason::NoQuorum),
     (STALE_CLAIM, Reason::SchemaChanged),
@@ -233,6 +238,7 @@ const TEMPLATES: [(&str, Reason); 25] = [
     (FEED_BROKEN, Reason::FeedBroken),
     (FEED_GONE, Reason::FeedBroken),
     (FEED_MOVED, Reason::FeedMoved),
+    (FEED_EXISTS, Reason::FeedExists),
     ("numeric overflow in {}, at the key {}", Reason::QueryOverflow),
     (ACCEPTED[0], Reason::Accepted { copies: 1 }),
     (ACCEPTED[1], Reason::Accepted { copies: 2 }),
@@ -418,6 +424,11 @@ mod tests {
                 FEED_MOVED.into(),
                 "the feed is not at the start of this batch; another consumer may have advanced it",
                 "feed_moved",
+            ),
+            (
+                fill(FEED_EXISTS, &[&"a"]),
+                "the feed a exists with another prefix or time to keep changes",
+                "feed_exists",
             ),
             (fill(OVERLOADED, &[&"why"]), "the node is overloaded: why", "overloaded"),
             (fill(NO_QUORUM, &[&"why"]), "the node cannot serve these keys, because it why", "no_quorum"),

@@ -26,6 +26,7 @@ async fn a_batch_takes_effect_once_through_every_interface() {
     create("").await.problem(403, "forbidden");
     let feed = create("order/").await.ok();
     assert_eq!((&feed["owner"], &feed["keep_ms"]), (&json!("ann"), &json!(86_400_000)));
+    assert_eq!(create("order/new/").await.problem(409, "refused")["reason"], "feed_exists");
     for command in ["kv put order/1 open", "kv put order/1 paid", "kv del order/1"] {
         succeeds(&cluster, command);
     }

@@ -211,6 +211,9 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
             Some("remove the feed with nomad feed rm, create it again, and then read the current data")
         }
         (client::Error::Invalid(_), Some(Reason::FeedMoved)) => Some("follow the feed again"),
+        (client::Error::Invalid(_), Some(Reason::FeedExists)) => {
+            Some("use another name, or remove the feed with nomad feed rm")
+        }
         (client::Error::Invalid(_), Some(Reason::HoldsCollection)) => {
             Some("nomad kv get KEY --elements prints the collection")
         }

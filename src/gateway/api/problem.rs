@@ -248,6 +248,7 @@ impl Problem {
                 "remove the feed, create it again, and then read the current data".clone_into(&mut self.hint)
             }
             Some(Reason::FeedMoved) => "follow the feed again".clone_into(&mut self.hint),
+            Some(Reason::FeedExists) => "use another name, or remove the feed".clone_into(&mut self.hint),
             _ => {}
         }
         self.reason = reason;
@@ -431,7 +432,12 @@ fn code_of(error: &Error) -> Code {
         Error::Damaged(_) | Error::Internal(_) => Code::Internal,
         Error::Invalid(_) if error.reason() == Some(Reason::OlderRelease) => Code::ClusterVersion,
         Error::Invalid(_) if error.reason() == Some(Reason::ValueTooLarge) => Code::TooLarge,
-        Error::Invalid(_) if matches!(error.reason(), Some(Reason::FeedBroken | Reason::FeedMoved)) => {
+        Error::Invalid(_)
+            if matches!(
+                error.reason(),
+                Some(Reason::FeedBroken | Reason::FeedMoved | Reason::FeedExists)
+            ) =>
+        {
             Code::Refused
         }
         Error::Invalid(cause) => match cause {

@@ -6,7 +6,7 @@ use nodenomad_model::clock::time::Timestamp;
 use nodenomad_model::jobs::history_cut::HistoryCut;
 use nodenomad_model::jobs::named_feed::{FEEDS_MAX, HeldHistory};
 use nodenomad_model::metadata::system::{Counter, SystemKey};
-use nodenomad_model::reason::{FEED_BROKEN, UNKNOWN_REQUEST, fill};
+use nodenomad_model::reason::{FEED_BROKEN, FEED_EXISTS, UNKNOWN_REQUEST, fill};
 use nodenomad_model::shard::txn::range_of;
 use nodenomad_model::wire::{FeedRecord, Span};
 use nodenomad_net::wire::{AdminReply, FeedRequest, FeedStatus, ReplicaStatus, feed_request::Body};
@@ -76,10 +76,7 @@ impl Controller {
                     Err(AdminError::Invalid(fill(FEED_BROKEN, &[&old.name, &old.broken])))
                 }
                 true => Ok(old.clone()),
-                false => Err(AdminError::Invalid(format!(
-                    "the feed {} exists with another prefix or time to keep changes",
-                    old.name
-                ))),
+                false => Err(AdminError::Invalid(fill(FEED_EXISTS, &[&old.name]))),
             };
         }
         // Slots are reused as late as possible, because a consumer of a removed feed may still run.

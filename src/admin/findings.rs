@@ -102,7 +102,7 @@ async fn survey(
     is_readable: &(dyn Fn(&Key) -> bool + Send + Sync),
 ) -> Vec<HealthMessage> {
     let up: Vec<NodeId> =
-        model.nodes.iter().filter(|it| it.view.is_up()).map(|it| NodeId(it.view.id)).collect();
+        model.nodes.iter().filter(|it| it.view.is_responsive()).map(|it| NodeId(it.view.id)).collect();
     let (reports, placement, quorum, letters, permissions) = tokio::join!(
         biased;
         join_all(up.into_iter().map(|node| client.node_status_with_details(node))),

@@ -47,7 +47,7 @@ pub type Trends = BTreeMap<u64, Trend>;
 
 /// Reads the history of each node that is up.
 pub async fn trends(client: &Client, model: &ViewModel) -> Trends {
-    let up = model.nodes.iter().filter(|node| node.view.is_up());
+    let up = model.nodes.iter().filter(|node| node.view.is_responsive());
     join_all(up.map(|node| trend(client, node.view.id, model.now_ms))).await.into_iter().collect()
 }
 

@@ -80,6 +80,9 @@ pub struct NodeView {
     /// Why no peer reaches the node at `addr`. Absent unless that is the case.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address_failure: Option<String>,
+    /// The node has reported that it reaches no quorum, or loses many packets.
+    #[serde(skip)]
+    pub is_cut_off: bool,
     pub http: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
@@ -420,6 +423,7 @@ impl<'a> Cluster<'a> {
             name: name.to_owned(),
             addr: record.quic.clone(),
             address_failure: observed.and_then(unreachable_address).map(|address| address.failure.clone()),
+            is_cut_off: observed.is_some_and(|observed| !observed.cut_off.is_empty()),
             http: record.http.clone(),
             region: (!region.is_empty()).then(|| region.to_owned()),
             zone: zone.to_owned(),
@@ -518,6 +522,11 @@ impl NodeView {
     /// Whether the node is serving requests.
     pub fn is_up(&self) -> bool {
         matches!(self.state, NodeCondition::Up | NodeCondition::Draining)
+    }
+
+    /// Whether an optional request to the node is likely to get a response, instead of delaying a report until its timeout.
+    pub fn is_responsive(&self) -> bool {
+        self.is_up() && !self.is_cut_off
     }
 
     /// Whether the node's free disk space is below its reserve.

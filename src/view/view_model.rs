@@ -272,7 +272,7 @@ impl ViewModel {
         self
     }
 
-    /// Builds the activity list from the model and the result of [`activity::recent_events`].
+    /// Builds the activity list from the model and the recent events of the cluster.
     pub fn with_events(mut self, events: &[TimelineEvent]) -> ViewModel {
         self.activity = activity::list(Sources {
             now_ms: self.now_ms,

@@ -50,7 +50,7 @@ const FIELD_BYTES: usize = 128;
 /// The fields of a message up to this size need no reservation, because it has fewer fields than bytes.
 pub(super) const SHORT_MAX_BYTES: usize = FREE_BYTES / FIELD_BYTES;
 
-/// For each level of nesting, the numbers of the fields whose own fields count toward [`FIELDS_MAX`] and the budget.
+/// For each level of nesting, the numbers of the fields whose own fields count toward `FIELDS_MAX` and the budget.
 pub type NestedLists = &'static [&'static [u32]];
 
 /// The messages of a streaming response. An error ends the stream.

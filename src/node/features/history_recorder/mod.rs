@@ -4,7 +4,7 @@
 //! a quorum. The [`recorder`] measures, [`files`] stores, and [`HistoryReader`] answers queries. A query for the whole
 //! cluster asks every node. The rules are in [`nodenomad_model::reports::load_history`] and [`nodenomad_model::reports::timeline`].
 //!
-//! The response to a query for events also has those of the [audit log](audit_events) and of the history of settings.
+//! The response to a query for events also has those of the audit log and of the history of settings.
 //!
 //! The files are never synced, and nothing depends on them. They can be deleted while the node is stopped.
 //!

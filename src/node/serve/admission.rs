@@ -14,10 +14,6 @@
 //! Raft messages and the steps of admitted transactions arrive on the members' own connections and never wait here.
 //! A request that holds a slot can therefore wait for a lock without a deadlock.
 //!
-//! A gate bounds the requests that wait, not those that compute: a page in memory is read, and then encoded by a gateway,
-//! without a pause. Hundreds of scans would thus fill the runtime's queues, through which every other request passes
-//! several times. So large pages also leave in turns, one per processor in each round of the runtime.
-//!
 //! ## Invariants and what guards each
 //!
 //! - A request that is refused here has changed nothing: guarded by
@@ -25,8 +21,6 @@
 //! - A heavy caller neither starves a light one nor makes the throughput collapse, also if both use one gateway:
 //!   guarded by `cluster::overload::ten_times_the_load_keeps_throughput_and_a_light_clients_latency`,
 //!   `cluster::overload::callers_of_one_gateway_take_turns`.
-//! - Concurrent scans do not make the reads of other users time out: guarded by
-//!   `top_incident::costly_scans_are_named_and_limited_until_the_p99_recovers`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -34,13 +28,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nodenomad_model::id::ShardId;
 use nodenomad_model::requests::admission::{
-    CONCURRENCY_MIN, CallerId, LARGE_PAGE_BYTES, Overload, TrafficClass, address_id, user_id,
+    CONCURRENCY_MIN, CallerId, Overload, TrafficClass, address_id, user_id,
 };
 use nodenomad_model::requests::stages::Milestone;
 use nodenomad_net::exec::Exec;
-use nodenomad_net::fair_semaphore::FairSemaphore;
 use nodenomad_net::transport::{Connection, Peer};
-use nodenomad_net::wire::{Consistency, Failure, FailureCode, ReadOptions, RequestContext, reply, request};
+use nodenomad_net::wire::{Consistency, Failure, FailureCode, ReadOptions, RequestContext, request};
 use nodenomad_replication::gate::{AdmissionGate, Slot};
 use nodenomad_replication::stages;
 use prometheus_client::metrics::counter::Counter;
@@ -56,7 +49,6 @@ use super::failures::{HandlerResult, failure};
 pub struct Admission {
     commits: AdmissionGate,
     scans: AdmissionGate,
-    large_pages: Arc<FairSemaphore>,
     /// The blocking threads that scans are allowed to occupy.
     pub(super) scan_threads: Arc<Semaphore>,
     pub(super) waiting: AtomicUsize,
@@ -72,7 +64,6 @@ impl Admission {
             // Commits for all shards share this gate, so it scales with the machine.
             commits: AdmissionGate::new(CONCURRENCY_MIN * exec.processors()),
             scans: AdmissionGate::new(CONCURRENCY_MIN * exec.processors()),
-            large_pages: FairSemaphore::new(exec.processors()),
             scan_threads: Arc::new(Semaphore::new(exec.processors())),
             waiting: AtomicUsize::new(0),
             refused_late: Counter::default(),
@@ -161,26 +152,6 @@ impl NodeRequestHandler {
             return Some(result);
         }
         timeout_at(deadline, served).await.ok()
-    }
-
-    /// Delays a response with a large page until its turn.
-    pub(super) async fn pace_page(
-        &self,
-        response: &reply::Body,
-        caller: impl FnOnce() -> CallerId,
-        deadline: Instant,
-    ) {
-        if !matches!(response, reply::Body::Range(page) if page.encoded_len() >= LARGE_PAGE_BYTES) {
-            return;
-        }
-        let (turns, caller) = (Arc::clone(&self.admission.large_pages), caller());
-        // A task of its own holds the turn, because a client in this process may stop polling a request that it has
-        // started early.
-        let turn = self.exec.spawn(async move {
-            let _turn = timeout_at(deadline, turns.acquire(caller, deadline)).await;
-            tokio::task::yield_now().await;
-        });
-        let _ = turn.await;
     }
 
     pub(super) fn refuse_overload<T>(&self, overload: Overload) -> Result<T, Failure> {

@@ -161,9 +161,6 @@ impl NodeRequestHandler {
         {
             self.renew_read_keys(found);
         }
-        if let Ok(response) = &result {
-            self.pace_page(response, || caller_of(from, &context), deadline).await;
-        }
         let end = Instant::now();
         // Each get or write of a shared request counts as a request. A skipped one is counted when it is sent again.
         for _ in 0..pending.answered(callers, &result) {

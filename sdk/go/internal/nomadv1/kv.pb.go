@@ -4398,7 +4398,7 @@ func (x *PreviousValue) GetValue() []byte {
 }
 
 // The feed has the changes from now on. The user must be allowed to read the prefix, and becomes the feed's owner. If
-// a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `conflict`.
+// a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `refused`.
 type CreateFeedRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 64 of the characters a-z, 0-9, `_`, `.` and `-`.

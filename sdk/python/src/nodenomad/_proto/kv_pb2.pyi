@@ -2046,7 +2046,7 @@ Global___PreviousValue: _TypeAlias = PreviousValue  # noqa: Y015
 @_typing.final
 class CreateFeedRequest(_message.Message):
     """The feed has the changes from now on. The user must be allowed to read the prefix, and becomes the feed's owner. If
-    a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `conflict`.
+    a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `refused`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

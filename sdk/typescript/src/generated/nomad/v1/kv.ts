@@ -819,7 +819,7 @@ export interface PreviousValue {
 
 /**
  * The feed has the changes from now on. The user must be allowed to read the prefix, and becomes the feed's owner. If
- * a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `conflict`.
+ * a feed of that name has the same prefix and `keep_ms`, it keeps its position; otherwise the call fails with `refused`.
  */
 export interface CreateFeedRequest {
   /** 1 to 64 of the characters a-z, 0-9, `_`, `.` and `-`. */

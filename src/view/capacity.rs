@@ -45,7 +45,7 @@ pub struct Trend {
 /// The trend of each node. Trends change slowly, so they can be reused for a while.
 pub type Trends = BTreeMap<u64, Trend>;
 
-/// Reads the history of each node that is up.
+/// Reads the history of each responsive node.
 pub async fn trends(client: &Client, model: &ViewModel) -> Trends {
     let up = model.nodes.iter().filter(|node| node.view.is_responsive());
     join_all(up.map(|node| trend(client, node.view.id, model.now_ms))).await.into_iter().collect()

@@ -8,9 +8,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use futures_util::future::join_all;
-use nodenomad_client::{Client, Error};
+use nodenomad_client::{Client, Error, RangeQuery};
 use nodenomad_gateway::{Host, ReadPurpose};
+use nodenomad_model::data::key::KeyRange;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::requests::admission::{CONCURRENCY_MIN, SLOT_BYTES};
@@ -18,6 +20,7 @@ use nodenomad_model::wire::{Write, outcome};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{FailureCode, Request, RequestContext, WriteRequest, reply, request};
+use nodenomad_node::serve::WAITING_PAGES_MAX_BYTES;
 use nodenomad_simulation::{World, for_seeds, wire_client};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, interval, sleep};
@@ -417,5 +420,32 @@ fn callers_of_one_gateway_take_turns() {
             println!("gateway {n}: the light caller's {idle:?} became {loaded:?}");
             assert!(loaded < SECOND * 3 / 2, "the shard needs more than 4 s for the flood");
         }
+    });
+}
+
+#[test]
+fn pages_that_cannot_wait_in_memory_are_read_again() {
+    const VALUE_BYTES: usize = 900 << 10;
+    const SCANS: usize = 30;
+    for_seeds("pages_that_cannot_wait_in_memory_are_read_again", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let at = client.put(b"/large", vec![7; VALUE_BYTES]).await.unwrap();
+        let reads = || world.replica(0, SHARD).unwrap().counts.read_seconds.count() as usize;
+        let before = reads();
+        let (address, rng) = (world.machine(0).address.clone(), world.rng.fork());
+        // A gateway's requests reach the node in the same instant.
+        let scanned = world.machine(0).spawn(move |node| async move {
+            let host = Host::start(node.handle(address), None, rng);
+            let address = SocketAddr::from(([127, 0, 0, 1], 1));
+            let client = host.anonymous(address, address, None).await.client(ReadPurpose::ForCaller).clone();
+            let mut query = RangeQuery::new(KeyRange::with_prefix(b"/").unwrap());
+            query.options.at = Some(at);
+            join_all((0..SCANS).map(|_| client.range(query.clone()).try_collect::<Vec<_>>())).await
+        });
+        for rows in scanned.await.unwrap() {
+            assert!(matches!(&rows.unwrap()[..], [row] if row.value == vec![7; VALUE_BYTES]));
+        }
+        // A simulated node has two processors.
+        assert_eq!(reads() - before, SCANS + (SCANS - 2 * WAITING_PAGES_MAX_BYTES / VALUE_BYTES));
     });
 }

@@ -44,11 +44,13 @@ use tokio::time::{Instant, timeout_at};
 use super::NodeRequestHandler;
 use super::client_request::{ClientRequest, RequestKind};
 use super::failures::{HandlerResult, failure};
+use super::page_turns::PageTurns;
 
 /// The node-wide state of admission control.
 pub struct Admission {
     commits: AdmissionGate,
     scans: AdmissionGate,
+    pub(super) page_turns: PageTurns,
     /// The blocking threads that scans are allowed to occupy.
     pub(super) scan_threads: Arc<Semaphore>,
     pub(super) waiting: AtomicUsize,
@@ -64,6 +66,7 @@ impl Admission {
             // Commits for all shards share this gate, so it scales with the machine.
             commits: AdmissionGate::new(CONCURRENCY_MIN * exec.processors()),
             scans: AdmissionGate::new(CONCURRENCY_MIN * exec.processors()),
+            page_turns: PageTurns::new(exec),
             scan_threads: Arc::new(Semaphore::new(exec.processors())),
             waiting: AtomicUsize::new(0),
             refused_late: Counter::default(),

@@ -18,7 +18,7 @@ use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestCon
 use nodenomad_replication::replica::Replica;
 use nodenomad_replication::stages::{self, Timeline};
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
 use super::NodeRequestHandler;
@@ -26,6 +26,7 @@ use super::admission::caller_of;
 use super::client_request::{ClientCall, ClientRequest, RequestKind, acting_user};
 use super::diagnostics::Summary;
 use super::failures::{HandlerResult, damage_failure, failure, invalid, not_leader};
+use super::page_turns::PageTurns;
 use super::pending_reply::PendingReply;
 use super::range_move_wait::is_redirect;
 use super::request_limiter::SMALL_RESPONSE_BYTES;
@@ -121,6 +122,11 @@ impl NodeRequestHandler {
         let summary = Summary::of(id, shard, bytes, &request.body, request.shared_writes());
         let gate = self.gate(&request);
         let callers = request.callers();
+        let range = if let request::Body::Range(range) = &request.body {
+            Some(Box::new(range.clone()))
+        } else {
+            None
+        };
         let mut pending = PendingReply::default();
         let (result, timeline) = {
             let pending = &mut pending;
@@ -131,6 +137,20 @@ impl NodeRequestHandler {
             let served = pin!(self.serve_in_turn(gate, caller, deadline, serve));
             let recorded = pin!(stages::record(Timeline::new(start), served.instrument(span.clone())));
             stages::finish(recorded).await
+        };
+        // The page has left its gate, where it would keep point reads waiting.
+        let result = match (result, range) {
+            (Some(Ok(reply::Body::Range(page))), Some(range)) if PageTurns::is_needed_by(&page) => {
+                let caller = caller_of(from, &context);
+                boxed(move || async move {
+                    match self.admission.page_turns.wait(page, caller, deadline).await {
+                        Some(page) => Some(Ok(reply::Body::Range(page))),
+                        None => timeout_at(deadline, self.range(*range)).await.ok(),
+                    }
+                })
+                .await
+            }
+            (result, _) => result,
         };
         let result = result.unwrap_or_else(|| match proposes {
             true => Err(failure(

@@ -28,6 +28,7 @@ mod fail_fast;
 pub mod data;
 mod control;
 mod client_request;
+mod page_turns;
 mod admission;
 mod shared_writes;
 mod request_rules;
@@ -52,6 +53,7 @@ pub use data::feed::WATCHERS_MAX;
 pub use data::reads::{PAGE_MAX_BYTES, PAGE_MAX_ROWS};
 pub use data::writes::WRITE_MAX_BYTES;
 pub use diagnostics::PROFILE_MAX;
+pub use page_turns::WAITING_PAGES_MAX_BYTES;
 pub use range_move_wait::RANGE_MOVE_WAITERS_MAX;
 
 use std::sync::{Arc, OnceLock};

@@ -48,6 +48,12 @@ pub fn rows() -> Vec<Row> {
             "model::requests::admission::a_half_full_queue_keeps_its_space_for_light_callers",
         ),
         (
+            "large pages of ranges that wait for their turn, per processor",
+            format!("{} MiB", serve::WAITING_PAGES_MAX_BYTES >> 20),
+            "the page is read again in its turn",
+            "cluster::overload::pages_that_cannot_wait_in_memory_are_read_again",
+        ),
+        (
             "slow requests that a node keeps; writes to its log per second; queues for the trace exporter",
             format!(
                 "{}; {}; {}",

@@ -425,11 +425,15 @@ fn callers_of_one_gateway_take_turns() {
 
 #[test]
 fn pages_that_cannot_wait_in_memory_are_read_again() {
-    const VALUE_BYTES: usize = 900 << 10;
+    const VALUE_BYTES: usize = 100 << 10;
+    const ROWS: usize = 9;
     const SCANS: usize = 30;
     for_seeds("pages_that_cannot_wait_in_memory_are_read_again", [1], |world| async move {
         let client = world.start_single_node().await;
-        let at = client.put(b"/large", vec![7; VALUE_BYTES]).await.unwrap();
+        for n in 0..ROWS {
+            client.put(format!("/{n}").as_bytes(), vec![7; VALUE_BYTES]).await.unwrap();
+        }
+        let at = client.seen();
         let reads = || world.replica(0, SHARD).unwrap().counts.read_seconds.count() as usize;
         let before = reads();
         let (address, rng) = (world.machine(0).address.clone(), world.rng.fork());
@@ -443,9 +447,10 @@ fn pages_that_cannot_wait_in_memory_are_read_again() {
             join_all((0..SCANS).map(|_| client.range(query.clone()).try_collect::<Vec<_>>())).await
         });
         for rows in scanned.await.unwrap() {
-            assert!(matches!(&rows.unwrap()[..], [row] if row.value == vec![7; VALUE_BYTES]));
+            let rows = rows.unwrap();
+            assert!(rows.len() == ROWS && rows.iter().all(|row| row.value == vec![7; VALUE_BYTES]));
         }
         // A simulated node has two processors.
-        assert_eq!(reads() - before, SCANS + (SCANS - 2 * WAITING_PAGES_MAX_BYTES / VALUE_BYTES));
+        assert_eq!(reads() - before, SCANS + (SCANS - 2 * WAITING_PAGES_MAX_BYTES / (ROWS * VALUE_BYTES)));
     });
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::data::key::Key;
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::metadata::access::Verb;
 use nodenomad_model::metadata::class::Writes;
 use nodenomad_model::wording::counted;
@@ -50,10 +50,15 @@ impl<T> Cached<T> {
 }
 
 impl Inspector {
-    /// Returns the view model with all findings. Without a quorum, it has the members' own reports.
+    /// Returns the view model with all findings, and with the nodes that do not respond to this client. Without a quorum,
+    /// it has the members' own reports.
     pub async fn collect(&self, client: &Client, wait: LeaderWait) -> Result<ViewModel, Error> {
         let mut model = observation::model(client, wait).await?;
-        self.inspect(client, &mut model, |_| true).await;
+        // A model with a problem has given its warning, which must not wait.
+        let is_sound = model.health.healthy && model.nodes.iter().all(|it| it.view.is_responsive());
+        let silence = async { if is_sound { silent_nodes(client).await } else { None } };
+        let ((), silence) = tokio::join!(biased; self.inspect(client, &mut model, |_| true), silence);
+        model.add_messages(Vec::from_iter(silence));
         Ok(model)
     }
 
@@ -93,6 +98,17 @@ impl Inspector {
         all.extend(advice::precautions(model));
         all
     }
+}
+
+/// Names the members that do not respond to this client. The cluster notices a failed node only after some seconds, and
+/// a fault between a client and a node never.
+async fn silent_nodes(client: &Client) -> Option<HealthMessage> {
+    // The cached map can list a node that has been removed.
+    client.with_timeout(TIMEOUT).newest_map().await.ok()?;
+    // The probe waits longer than `TIMEOUT`, most of which one lost packet of a handshake uses up.
+    let silent = Vec::from_iter(probe::members(client).await.missing);
+    let text = format!("this machine gets no response from {}", format_nodes(&silent));
+    (!silent.is_empty()).then(|| HealthMessage::new(Topic::Local, Severity::Warning, text, "nomad doctor"))
 }
 
 /// Reads what the meta leader's poll does not include.

@@ -92,7 +92,7 @@ pub enum Topic {
     NoBackup,
     /// Permissions are not enforced.
     Permissions,
-    /// The machine that runs `doctor`, its context and its connections.
+    /// The machine that runs the command, its context and its connections.
     Local,
 }
 

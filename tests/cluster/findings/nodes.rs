@@ -6,10 +6,12 @@ use std::time::Duration;
 use nodenomad_admin::why::{self, Subject};
 use nodenomad_client::Client;
 use nodenomad_net::wire::{AddressEvidence, CheckFinding, NodeCheck};
-use nodenomad_simulation::World;
+use nodenomad_simulation::{World, for_seeds};
+use nodenomad_view::severity::Severity;
+use nodenomad_view::view_model::{Topic, ViewModel};
 use tokio::time::sleep;
 
-use super::{Case, Followed, Found, SECOND, execute, with_n4_drained};
+use super::{Case, Followed, Found, SECOND, collect, execute, with_edited_reports, with_n4_drained};
 
 pub(super) async fn lost_quorum(case: Case) -> Followed {
     let client = case.world.start_cluster(3).await.with_timeout(600 * SECOND);
@@ -43,6 +45,66 @@ pub(super) async fn leader_out_of_reach(case: Case) -> Followed {
     case.wait(&client).await.advises("let UDP pass").await;
     case.world.net.partition(&address, &case.world.machine(0).address, false);
     case.wait_until_gone(&client, "UDP passes").await
+}
+
+#[test]
+fn status_names_a_follower_that_only_the_client_cannot_reach() {
+    for_seeds("findings::nodes::follower_out_of_reach", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        let (address, client) = world.client_of("operator", &[0]).await;
+        let local = |model: &ViewModel| {
+            let found = model.messages.iter().find(|it| it.topic == Topic::Local);
+            found.map(|it| (it.state, it.text.clone()))
+        };
+        let is_healthy = || async { collect(&client).await.unwrap().health.healthy };
+        world.until("the cluster is healthy", 10 * SECOND, is_healthy).await;
+        world.net.partition(&address, &world.machine(1).address, true);
+        let model = collect(&client).await.unwrap();
+        assert!(model.health.healthy, "{:?}", model.messages);
+        let text = "this machine gets no response from n2".to_owned();
+        assert_eq!(local(&model), Some((Severity::Warning, text)));
+
+        world.net.partition(&address, &world.machine(1).address, false);
+        let is_gone = || async { local(&collect(&client).await.unwrap()).is_none() };
+        world.until("the warning is gone", 10 * SECOND, is_gone).await;
+    });
+}
+
+#[test]
+fn status_does_not_name_a_removed_node() {
+    for_seeds("findings::nodes::removed_node", [1], |world| async move {
+        let client = world.start_cluster(4).await;
+        world.transfer_all_leaders(&client, 0).await;
+        let (_, watcher) = world.client_of("operator", &[0]).await;
+        assert_eq!(collect(&watcher).await.unwrap().nodes.len(), 4);
+        execute(&client, "node drain n4").await.unwrap();
+        let is_removed = || async {
+            execute(&client, "node remove n4").await.unwrap();
+            client.newest_map().await.unwrap().members().count() == 3
+        };
+        world.until("n4 is removed", 60 * SECOND, is_removed).await;
+        world.machine(3).cut_power();
+        let model = collect(&watcher).await.unwrap();
+        assert!(model.health.healthy && model.messages.iter().all(|it| it.topic != Topic::Local));
+    });
+}
+
+#[test]
+fn status_does_not_wait_for_a_node_that_is_cut_off() {
+    for_seeds("findings::nodes::cut_off_node", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        let observer = with_edited_reports(&world, &client, |it| {
+            (it.evidence.node, it.evidence.cut_off) = (2, "reaches no quorum".to_owned());
+        });
+        let observer = observer.await;
+        world.machine(1).cut_power();
+        let begin_ms = world.now_ms();
+        let model = collect(&observer).await.unwrap();
+        assert!(model.messages.iter().any(|it| it.text.starts_with("n2 reaches no quorum")));
+        assert!(world.now_ms() - begin_ms < 700, "it has taken {} ms", world.now_ms() - begin_ms);
+    });
 }
 
 /// Reports a cluster from which one of three nodes has been removed.

@@ -6,8 +6,10 @@ use std::time::Duration;
 use nodenomad_client::{Client, Consistency, Error, ReadOptions};
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
 use nodenomad_model::data::key::KeyRange;
+use nodenomad_model::id::ShardId;
 use nodenomad_model::reason::Reason;
 use nodenomad_net::wire::{ConfigGet, NodeRequest, NodeRequestKind, admin_request};
+use nodenomad_replication::raft::group::QUORUM_TIMEOUT;
 use nodenomad_simulation::wire_client::key;
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::{Instant, sleep, timeout};
@@ -83,6 +85,46 @@ fn leader_that_sends_but_does_not_receive_is_replaced_early() {
             world.net.partition_one_way(&world.machine(n).address, &world.machine(0).address, true);
         }
         timeout(Duration::from_secs(5), client.put(b"a", "3")).await.unwrap().unwrap();
+    });
+}
+
+/// Only a leader notices the loss of its quorum, and a follower keeps its proposals until it gets the new leader's log.
+#[test]
+fn deposed_leader_ends_the_requests_that_it_has_accepted() {
+    for_seeds("deposed_leader_ends_the_requests_that_it_has_accepted", [1], |world| async move {
+        let others = start(&world).await;
+        let (_host, caller) = gateway(&world, 0).await;
+        let client = caller.client(ReadPurpose::ForCaller).with_timeout(LIMIT);
+        client.put(b"a", "2").await.unwrap();
+        let leads = |n: usize| {
+            let replica = world.machine(n).node().requests.shards.get(ShardId(1)).unwrap();
+            replica.group.leadership().here
+        };
+
+        (1..3).for_each(|n| world.partition(0, n, true));
+        let begin = Instant::now();
+        let depose = async {
+            others.put(b"b", "1").await.unwrap();
+            assert!(leads(0), "the first leader is already silent");
+            // The other follower reports the new term, but has no entries to send.
+            let follower = if leads(1) { 2 } else { 1 };
+            world.partition(0, follower, false);
+            while leads(0) {
+                sleep(Duration::from_millis(1)).await;
+            }
+            world.partition(0, follower, true);
+            assert!(begin.elapsed() < QUORUM_TIMEOUT, "the first leader has fallen silent");
+            let mut verdicts = world.machine(0).node().requests.heartbeats.isolation().subscribe();
+            verdicts.wait_for(|it| it.blocked.contains(&ShardId(1))).await.unwrap();
+            Instant::now()
+        };
+        let (blocked_at, in_doubt) = tokio::join!(biased; depose, client.put(b"a", "3"));
+        assert!(matches!(in_doubt, Err(Error::Unknown(_))), "{in_doubt:?}");
+        assert!(
+            blocked_at.elapsed() < Duration::from_millis(100),
+            "the write has waited {:?}",
+            begin.elapsed()
+        );
     });
 }
 

@@ -9,6 +9,8 @@
 //!   `cluster::health::isolated_meta_leader_stops_serving_and_status_shows_the_majority`.
 //! - An isolated node refuses what needs a quorum, and ends its watches: guarded by
 //!   `cluster::progress::isolated_follower_refuses_at_once_and_ends_its_streams`.
+//! - It also ends the requests in progress: guarded by
+//!   `cluster::progress::deposed_leader_ends_the_requests_that_it_has_accepted`.
 //! - A slow peer is not unreachable: guarded by `cluster::progress::stalls_slow_links_and_elections_block_no_shard`.
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -101,12 +101,13 @@ impl NodeRequestHandler {
         if let Err(redirect) = self.check_classes_known(envelope.map_version, &request.body) {
             return self.reply(Err(redirect));
         }
+        let (shard, proposes) = (shard_of(&request.body), is_change(&request.body));
+        let ends_with_shard = self.ends_with_shard(&request, shard);
         if let Err(refusal) = self.check_progress(&request.body, false) {
             let result = Err(refusal);
             self.counts.record_request(operation(&request.body), Duration::ZERO, &result);
             return self.reply(result);
         }
-        let (shard, proposes) = (shard_of(&request.body), is_change(&request.body));
         if proposes && self.delays_writes() {
             let reason = "the node has just restarted, and is checking that it is still the only member";
             return self.reply(Err(failure(FailureCode::FailureBusy, reason)));
@@ -135,6 +136,13 @@ impl NodeRequestHandler {
             let serve = move || self.serve(call, request, pending);
             // Pinned first, because each wrapper would copy this large future.
             let served = pin!(self.serve_in_turn(gate, caller, deadline, serve));
+            let served = async move {
+                tokio::select! {
+                    biased;
+                    result = served => result,
+                    ended = self.until_shard_blocked(shard, proposes), if ends_with_shard => Some(Err(ended)),
+                }
+            };
             let recorded = pin!(stages::record(Timeline::new(start), served.instrument(span.clone())));
             stages::finish(recorded).await
         };

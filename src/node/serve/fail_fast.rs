@@ -13,6 +13,7 @@ use nodenomad_model::shard::txn::range_of;
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, ReadOptions, request::Body};
 
 use super::NodeRequestHandler;
+use super::client_request::{ClientRequest, RequestKind};
 use super::failures::{HandlerResult, failure};
 
 impl NodeRequestHandler {
@@ -65,6 +66,32 @@ impl NodeRequestHandler {
             _ => false,
         };
         if is_refused { Err(refusal(&verdict)) } else { Ok(()) }
+    }
+
+    /// Whether a request must end when `shard` becomes blocked. If it is blocked now, [`Self::check_progress`] decides.
+    pub(super) fn ends_with_shard(&self, request: &ClientRequest, shard: ShardId) -> bool {
+        let options = match &request.body {
+            // This request skips a shard that does not respond.
+            _ if matches!(request.kind, RequestKind::GetAcrossShards(_)) => return false,
+            Body::Get(get) => get.options,
+            Body::Range(range) => range.options,
+            Body::Scan(scan) => scan.options,
+            Body::Write(_) | Body::Memory(_) => None,
+            _ => return false,
+        };
+        let isolation = self.heartbeats.isolation();
+        options.is_none_or(|options| options.consistency() != Consistency::Stale)
+            && !(isolation.blocks_any() && isolation.verdict().blocked.contains(&shard))
+    }
+
+    /// Waits until `shard` is blocked, and returns the failure of a request in progress. Silence ends such a request only
+    /// on a leader: a deposed one keeps its proposals until it receives its successor's log.
+    pub(super) async fn until_shard_blocked(&self, shard: ShardId, proposes: bool) -> Failure {
+        let refusal = self.until_verdict(move |verdict| verdict.blocked.contains(&shard)).await;
+        failure(
+            if proposes { FailureCode::FailureUnknown } else { FailureCode::FailureTimeout },
+            refusal.message,
+        )
     }
 
     /// Waits until a shard of `range` is blocked.

@@ -42,7 +42,7 @@ impl PageTurns {
     }
 
     /// Waits for the page's turn, at most until the deadline. Returns `None` if there was no memory to keep the page
-    /// meanwhile, so that it must be read again.
+    /// while it waits, so that it must be read again.
     pub async fn wait(&self, page: RangeReply, caller: CallerId, deadline: Instant) -> Option<RangeReply> {
         // A page with one very large value must fit too.
         let bytes = page.encoded_len().min(WAITING_PAGES_MAX_BYTES * self.exec.processors());
